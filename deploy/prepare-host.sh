@@ -32,7 +32,8 @@ test_needs=(
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils debootstrap:debootstrap
   openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client pebble:pebble
-  h2load:nghttp2-client patchelf:patchelf named:bind9
+  h2load:nghttp2-client patchelf:patchelf named:bind9 pdns_server:pdns-server
+  '/usr/lib/*/pdns/libgsqlite3backend.so:pdns-backend-sqlite3'
 )
 # Chromium without a user interface needs far fewer libraries. Ubuntu offers Chromium only as a snap, which cannot run in
 # the tests' namespaces; tests/web uses another build if it finds one, and is skipped otherwise.
@@ -126,7 +127,8 @@ install_packages() {
   fi
   rm -f "$log"
   local service # PACKAGE:UNIT
-  for service in prometheus:prometheus docker-registry:docker-registry etcd-server:etcd haproxy:haproxy; do
+  for service in prometheus:prometheus docker-registry:docker-registry etcd-server:etcd haproxy:haproxy \
+    bind9:named keepalived:keepalived pdns-server:pdns; do
     if [[ " $* " == *" ${service%:*} "* ]] && command -v systemctl >/dev/null; then
       as_root systemctl disable "${service#*:}.service" >/dev/null 2>&1 || true
     fi

@@ -115,7 +115,9 @@ class Routes:
             is_hopeless = any(each.key == NO_INGRESS for each in problems)
             return RouteReport(routes, problems, (), "" if is_hopeless else "an ingress node")
         if hosts := {each.route.host for each in routes if not each.has_certificate and not each.certificate.error}:
-            return RouteReport(routes, problems, (), f"the certificate for {_some(hosts)}")
+            delays = [each.certificate.delay for each in routes if each.route.host in hosts and each.certificate.delay]
+            reason = f": {delays[0]}" if delays else ""
+            return RouteReport(routes, problems, (), f"the certificate for {_some(hosts)}{reason}")
         served: set[str] = set()
         for is_new in {*map(knows_guards, nodes)}:
             digest = await self._digest(routes, with_guards=is_new)
@@ -153,18 +155,22 @@ class Routes:
         advice = "it is created for the first route; deploy a service with `x-orch: {routes: [shop.localhost]}`"
         raise NotFound("cannot export the root of the local CA", "there is none yet", advice)
 
-    async def set_dns_zone(self, name: str, provider: str, options: Mapping[str, str]) -> None:
+    async def set_dns_zone(
+        self, name: str, provider: str, options: Mapping[str, str], *, resolvers: Sequence[str] = ()
+    ) -> None:
         """Makes the CA validate the hosts in a zone through DNS. Their failed orders are repeated at once.
 
         Args:
             name: a domain in lower case, which includes all names below it.
             provider: a provider of dns-lexicon, or ``cname`` if CNAMEs lead the challenges into another zone.
             options: the provider's options, such as ``auth_token``. No call returns them.
+            resolvers: the IP addresses of up to three resolvers that see the zone as the CA does, if the managers'
+                own do not.
 
         Raises:
             InvalidArgument: the provider or an option is unknown, or the leader cannot sign in with them.
         """
-        request = SetDnsZoneRequest(name=name, provider=provider, options=options)
+        request = SetDnsZoneRequest(name=name, provider=provider, options=options, resolvers=resolvers)
         timeout_s = (defaults.DNS_SIGN_IN_TIMEOUT_MS + defaults.RPC_TIMEOUT_MS) / 1000
         with rpc_errors("set the DNS zone"):
             await self._connection.control.SetDnsZone(request, timeout=timeout_s)

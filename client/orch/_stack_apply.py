@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from orch._connection.connection import Connection
@@ -24,6 +25,7 @@ from orch_proto.control_pb2 import (
 from orch_rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
+    OrchError,
     OutcomeUnknown,
     Unavailable,
     rpc_errors,
@@ -50,6 +52,18 @@ async def apply_request(
     for problem in stack_size_problems(request.spec):
         raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
     return request
+
+
+@contextmanager
+def locating_refusals(stack: LoadedStack) -> Iterator[None]:
+    """Adds the file and line to an error with which the managers refuse one of a stack's routes."""
+    try:
+        yield
+    except OrchError as error:
+        if mark := stack.route_marks.get(error.route):
+            error.why = f"{mark}: {error.why}"
+            error.args = OrchError(error.what, error.why, error.advice).args
+        raise
 
 
 def not_granted(request: ApplyStackRequest) -> FailedPrecondition:

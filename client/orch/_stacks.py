@@ -37,7 +37,7 @@ from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
 from orch._services import APPLY_TIMEOUT_S, Services
-from orch._stack_apply import apply_confirmed, apply_request, build_grants, not_granted
+from orch._stack_apply import apply_confirmed, apply_request, build_grants, locating_refusals, not_granted
 from orch._stack_files import load_stack
 from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
@@ -146,7 +146,8 @@ class Stacks(Objects[Stack]):
         request.if_absent = if_version == 0
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
-        response = await apply_confirmed(self._connection, request, deadline_s, confirm)
+        with locating_refusals(loaded):
+            response = await apply_confirmed(self._connection, request, deadline_s, confirm)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
         has_fallback = deployment.last_good_version not in (0, deployment.version)
         return replace(deployment, is_atomic=bool(request.atomic_timeout_ms) and has_fallback)
@@ -258,7 +259,7 @@ class Stacks(Objects[Stack]):
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
         request.images_to_build.extend(each.image for each in builds)
-        with rpc_errors(f"plan the stack {request.spec.name}"):
+        with locating_refusals(loaded), rpc_errors(f"plan the stack {request.spec.name}"):
             plan = await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
         plan.grants.extend(await build_grants(self._connection, builds))
         return plan

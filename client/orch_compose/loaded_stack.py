@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from orch_compose.stack_name import NameSource
+from orch_compose.syntax.nodes import Mark
 from orch_compose.syntax.report import Problem
 from orch_model.builds.spec import Build
 from orch_proto.specs_pb2 import StackSpec
@@ -27,3 +29,5 @@ class LoadedStack(NamedTuple):
     inactive_services: tuple[str, ...] = ()
     #: The name that the stack would have without Compose's variables that select files, if it differs.
     former_name: str = ""
+    #: The file and line of each route, by host and path.
+    route_marks: Mapping[str, Mark] = {}

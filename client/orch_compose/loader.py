@@ -173,7 +173,15 @@ def build_stack(
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
     _check_names(spec, report)
     report.raise_if_problems()
-    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.inactive_services)
+    return LoadedStack(
+        spec,
+        tuple(builds),
+        tuple(report.warnings),
+        source,
+        model.name_source,
+        model.inactive_services,
+        route_marks=project.route_marks,
+    )
 
 
 def _check_names(spec: StackSpec, report: Report) -> None:

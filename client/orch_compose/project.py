@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from orch_compose.backups import read_backup
 from orch_compose.syntax.budget import Budget
-from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
+from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.backups.policies import record_name
@@ -73,6 +73,8 @@ class Project:
     volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
     #: The attribute path of each route, by host and path.
     routes: dict[str, str] = field(default_factory=dict)
+    #: See `LoadedStack.route_marks`.
+    route_marks: dict[str, Mark] = field(default_factory=dict)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
     #: Whether the stack is only being validated, in which case secrets and configs need not be available.

@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
 from typing import Any, ClassVar, Final
+from urllib.parse import quote, unquote
 
 import grpc
 from grpc import StatusCode
@@ -33,6 +34,7 @@ from orch_support.errors import ExplainedError
 
 #: The trailer with which an orch server marks its own errors.
 ORCH_ERROR_KEY: Final = "orch-error"
+_ROUTE_KEY: Final = "orch-route"
 
 
 class Denial(StrEnum):
@@ -72,10 +74,22 @@ class OrchError(ExplainedError):
     code: ClassVar[StatusCode] = StatusCode.INTERNAL
     #: If set, the audit log records the call as denied for this reason.
     denial: Denial | None = None
+    #: The host and path of the route that is refused, if the error is about one.
+    route = ""
 
-    def __init__(self, what: str, why: str = "", advice: str = "", *, denial: Denial | None = None) -> None:
+    def __init__(
+        self, what: str, why: str = "", advice: str = "", *, denial: Denial | None = None, route: str = ""
+    ) -> None:
         super().__init__(what, why, advice)
         self.denial = denial or self.denial
+        self.route = route
+
+    def to_trailers(self) -> list[tuple[str, str]]:
+        """Encodes what a gRPC status has no room for."""
+        trailers = [(ORCH_ERROR_KEY, "1")]
+        if self.route:
+            trailers.append((_ROUTE_KEY, quote(self.route)))
+        return trailers
 
     def to_details(self) -> str:
         """Encodes the three parts, one per line, as the details of a gRPC status."""
@@ -238,6 +252,16 @@ def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError
     return kind(f"cannot {doing}", details or code.name)
 
 
+def from_rpc_error(error: grpc.RpcError, doing: str = "") -> OrchError:
+    """Converts a failed call to an error, as `from_status` does, and adds what its trailers say."""
+    code = error.code() if hasattr(error, "code") else StatusCode.UNKNOWN
+    details = (error.details() if hasattr(error, "details") else str(error)) or ""
+    trailers: Any = error.trailing_metadata() if hasattr(error, "trailing_metadata") else ()
+    failure = from_status(code, details, doing=doing)
+    failure.route = next((unquote(value) for key, value in trailers or () if key == _ROUTE_KEY), "")
+    return failure
+
+
 def from_call_error(code: str, message: str) -> OrchError:
     """Converts the code name and text of a `CallError` message to an error."""
     return _from_parts(_BY_NAME.get(code, Internal), message)
@@ -257,9 +281,7 @@ def rpc_errors(doing: str = "") -> Iterator[None]:
         with CancellationGuard():
             yield
     except grpc.RpcError as error:
-        code = error.code() if hasattr(error, "code") else StatusCode.UNKNOWN
-        details = (error.details() if hasattr(error, "details") else str(error)) or ""
-        failure = from_status(code, details, doing=doing)
+        failure = from_rpc_error(error, doing)
         if isinstance(failure, PermissionDenied):
             failure.is_audited = True
         raise failure from error

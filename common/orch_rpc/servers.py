@@ -22,7 +22,7 @@ from orch_rpc.addresses import Address
 from orch_rpc.authentication import peer_of
 from orch_rpc.callers import CallerKind
 from orch_rpc.channels import COMMON_OPTIONS
-from orch_rpc.errors import ORCH_ERROR_KEY, AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
 from orch_rpc.method_access import METHODS
 from orch_support import loggers
 
@@ -70,7 +70,7 @@ class _ErrorMapper:
                 "this is a bug in orch; see the server's log for details",
             )
         earlier: Any = context.trailing_metadata() or ()
-        trailers = (*earlier, (ORCH_ERROR_KEY, "1"))
+        trailers = (*earlier, *error.to_trailers())
         await context.abort(grpc.StatusCode[error.code.name], error.to_details(), trailers)
 
     async def single(

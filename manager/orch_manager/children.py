@@ -28,9 +28,10 @@ _REASONS: Final = {
 }
 
 
-async def run_child(module: str, request: bytes) -> tuple[int, bytes]:
+async def run_child(module: str, request: bytes, **variables: str) -> tuple[int, bytes]:
     """Runs a module with a request on its standard input, and returns its exit status and output.
 
+    The `variables` are added to its environment.
     `Popen` uses vfork. The event loop would fork, which stalls a large manager and runs the fork handlers of gRPC.
     """
     loop = asyncio.get_running_loop()
@@ -38,7 +39,8 @@ async def run_child(module: str, request: bytes) -> tuple[int, bytes]:
     with ours:
         with theirs:
             command = (*PYTHON_MODULE, module)
-            process = Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=DEVNULL, cwd="/")  # noqa: ASYNC220
+            channel = theirs.fileno()
+            process = Popen(command, stdin=channel, stdout=channel, stderr=DEVNULL, cwd="/", env=os.environ | variables)  # noqa: ASYNC220
         try:
             ours.settimeout(0)
             await loop.sock_sendall(ours, request)

@@ -3141,6 +3141,7 @@ class CertificateStatus(_message.Message):
     TERMS_UNIX_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ID_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    DELAY_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     source: Global___CertificateSource.ValueType
     issuer: _builtins.str
@@ -3161,6 +3162,8 @@ class CertificateStatus(_message.Message):
     """Only in a service: the secret that its routes named for the host. If they name another, this status is out of date."""
     failures: _builtins.int
     """The orders that have failed in a row."""
+    delay: _builtins.str
+    """What holds up the running order, if it takes long."""
     def __init__(
         self,
         *,
@@ -3176,10 +3179,11 @@ class CertificateStatus(_message.Message):
         terms_unix_ms: _builtins.int = ...,
         certificate_id: _builtins.str = ...,
         failures: _builtins.int = ...,
+        delay: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_id", b"certificate_id", "error", b"error", "failures", b"failures", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_id", b"certificate_id", "delay", b"delay", "error", b"error", "failures", b"failures", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3246,6 +3250,7 @@ class AcmeRecord(_message.Message):
     UNFINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     TERMS_URL_FIELD_NUMBER: _builtins.int
     TERMS_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DELAY_FIELD_NUMBER: _builtins.int
     pem: _builtins.bytes
     """The last chain and key that were issued, and the directory that issued them."""
     directory: _builtins.str
@@ -3262,6 +3267,8 @@ class AcmeRecord(_message.Message):
     hold_unix_ms: _builtins.int
     terms_url: _builtins.str
     terms_unix_ms: _builtins.int
+    delay: _builtins.str
+    """See CertificateStatus."""
     @_builtins.property
     def failed_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The recent failed validations, and the recent orders without a result, which may have caused one each."""
@@ -3284,10 +3291,11 @@ class AcmeRecord(_message.Message):
         unfinished_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
         terms_url: _builtins.str = ...,
         terms_unix_ms: _builtins.int = ...,
+        delay: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "directory", b"directory", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "hold_unix_ms", b"hold_unix_ms", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "delay", b"delay", "directory", b"directory", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "hold_unix_ms", b"hold_unix_ms", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3427,6 +3435,7 @@ class DnsZone(_message.Message):
     PROVIDER_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     UPDATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    RESOLVERS_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
     """A provider of dns-lexicon, or "cname"."""
     updated_at_unix_ms: _builtins.int
@@ -3434,16 +3443,21 @@ class DnsZone(_message.Message):
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """All of them count as credentials."""
 
+    @_builtins.property
+    def resolvers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IP addresses of resolvers that see the zone as the CA does. Empty for those of the leader's host."""
+
     def __init__(
         self,
         *,
         provider: _builtins.str = ...,
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         updated_at_unix_ms: _builtins.int = ...,
+        resolvers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "provider", b"provider", "updated_at_unix_ms", b"updated_at_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "provider", b"provider", "resolvers", b"resolvers", "updated_at_unix_ms", b"updated_at_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

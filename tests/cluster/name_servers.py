@@ -6,6 +6,7 @@ import base64
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -64,22 +65,30 @@ class NameServers:
 
 @contextmanager
 def running_name_servers(playground: Playground, count: int = 1) -> Iterator[NameServers]:
-    """Starts the servers, and makes the primary the resolver of all nodes."""
+    """Starts the servers. The nodes' resolver does not know them."""
     if shutil.which("named") is None:
         pytest.skip("BIND is missing (Debian: bind9)")
-    if not Path("/sys/class/net/unplugged").exists():
-        pytest.skip("it replaces /etc/resolv.conf, so it needs tests/isolated.sh")
     addresses = [str(playground.layout.subnet[7 + number]) for number in range(count)]
     servers = NameServers(addresses, base64.b64encode(os.urandom(33)).decode())
     with ExitStack() as stack:
         for number in range(count):
             _start(stack, playground, servers, number)
-        resolver = playground.folder / "resolv.conf"
-        resolver.write_text(f"nameserver {addresses[0]}\n")
-        resolver.chmod(0o644)
-        subprocess.run(["mount", "--bind", resolver, "/etc/resolv.conf"], check=True)
-        stack.callback(subprocess.run, ["umount", "--lazy", "/etc/resolv.conf"], check=True)
         yield servers
+
+
+@contextmanager
+def as_host_resolver(playground: Playground, servers: NameServers) -> Iterator[None]:
+    """Makes the primary the resolver of all nodes."""
+    if not Path("/sys/class/net/unplugged").exists():
+        pytest.skip("it replaces /etc/resolv.conf, so it needs tests/isolated.sh")
+    resolver = playground.folder / "resolv.conf"
+    resolver.write_text(f"nameserver {servers.addresses[0]}\n")
+    resolver.chmod(0o644)
+    subprocess.run(["mount", "--bind", resolver, "/etc/resolv.conf"], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", "/etc/resolv.conf"], check=True)
 
 
 def _start(stack: ExitStack, playground: Playground, servers: NameServers, number: int) -> None:
@@ -89,12 +98,11 @@ def _start(stack: ExitStack, playground: Playground, servers: NameServers, numbe
     )
     stack.callback(network.remove_node, host)
     network.create_node(layout, host)
-    folder = playground.folder / name
-    folder.mkdir()
+    folder = Path(tempfile.mkdtemp(prefix=name, dir=playground.folder))
     records = (f"@ NS ns{index}\nns{index} A {address}\n" for index, address in enumerate(servers.addresses))
     (folder / "zone").write_text(_ZONE + "".join(records))
     keys = "".join(f'key {key} {{algorithm hmac-sha256; secret "{servers.secret}";}};' for key in ("writer", "reader"))
-    primary = 'type primary; file "zone"; allow-update {key writer;};'
+    primary = 'type primary; file "zone"; update-policy {grant writer zonesub TXT;};'
     role = f"type secondary; primaries {{{servers.addresses[0]};}};" if number else primary
     (folder / "named.conf").write_text(f'{_OPTIONS}{keys} zone "example.com" {{{role}}};')
     program = shutil.copy(shutil.which("named") or "", folder)  # AppArmor keeps the original to its usual directories

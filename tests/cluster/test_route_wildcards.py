@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import subprocess
 import threading
@@ -15,10 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.name_servers import NameServers, running_name_servers
+from cluster.name_servers import NameServers, as_host_resolver, running_name_servers
 from cluster.playground_driver import Playground, Result, unique_subnet, wait_for
 from cluster.route_lab import Lab, route_lab, service
 from cluster.shared_playgrounds import build_test_image, running_playground
+from orch_model.x_orch_settings import SETTINGS
 
 EAB_KEY = secrets.token_urlsafe(32)
 FOREIGN = {"of-another-client"}
@@ -30,7 +32,11 @@ def dns_lab(folder: Path, busybox: str, *, is_large: bool = False) -> Iterator[t
     """A new cluster whose CA requires an external account. A large one has a secondary, which the CA asks."""
     managers, workers, name_servers, lifetime_s = (3, 1, 2, 210) if is_large else (1, 0, 1, 7200)
     playground = Playground(f"wild-{os.getpid()}", unique_subnet(5), folder, managers=managers, workers=workers)
-    with running_playground(playground), running_name_servers(playground, name_servers) as servers:
+    with (
+        running_playground(playground),
+        running_name_servers(playground, name_servers) as servers,
+        as_host_resolver(playground, servers),
+    ):
         build_test_image(playground, Path(busybox))
         with route_lab(playground, lifetime_s, resolver=servers.addresses[-1], eab_key=EAB_KEY) as lab:
             yield lab, servers
@@ -51,17 +57,62 @@ def wait_for_error(lab: Lab, text: str) -> None:
     wait_for(is_reported, f"the error {text!r}", 120)
 
 
+@contextmanager
+def split_horizon(trio: Playground, name_servers: int = 1) -> Iterator[tuple[Lab, NameServers]]:
+    """Gives the shared cluster an external account, and a zone that its own resolver does not see."""
+    with (
+        running_name_servers(trio, name_servers) as servers,
+        route_lab(trio, resolver=servers.addresses[-1], eab_key=EAB_KEY) as lab,
+    ):
+        options = ("--provider=ddns", "--env-file=-", f"--resolver={servers.addresses[0]}")
+        trio.orch("domain", "dns", "example.com", *options, stdin=servers.variables())
+        try:
+            bind_account(lab)
+            yield lab, servers
+            wait_for(lambda: servers.challenges("example.com") == FOREIGN, "the records to be deleted", 60)
+        finally:
+            lab.remove_stacks()
+            trio.orch("domain", "rm", "--force", "example.com")
+            trio.orch("cluster", "update", "--acme-eab-id", "")
+
+
 @pytest.mark.promise
 @pytest.mark.timeout(300)
-def test_a_wildcard_and_its_apex_are_issued(tmp_path: Path, busybox: str) -> None:
+def test_a_wildcard_and_its_apex_are_issued(trio: Playground) -> None:
     """They share the name of their records with each other, and with a record that must stay."""
-    with dns_lab(tmp_path, busybox) as (lab, servers):
-        bind_account(lab)
-        set_zone(lab, servers.variables())
+    with split_horizon(trio) as (lab, _):
         lab.deploy("shop", web=service("*.example.com", "example.com"))
         for host in ("ann.example.com", "example.com"):
             assert lab.sites(host)[0].post().status == 200
-        wait_for(lambda: servers.challenges("example.com") == FOREIGN, "the records to be deleted", 60)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_deploy_names_the_server_that_it_waits_for(trio: Playground) -> None:
+    reason = "ns1.example.com does not have the TXT record _acme-challenge.example.com"
+    with split_horizon(trio, name_servers=2) as (lab, servers):
+        lab.deploy("shop", "-d", web=service("*.example.com"))
+        wait_for(lambda: reason in trio.orch("route", "ls", "--no-trunc").stdout, "the reason for the delay", 120)
+        assert reason in lab.deploy("shop", "--timeout=5s", web=service("*.example.com"), ok=False).stderr
+        servers.catch_up()
+        lab.sites("ann.example.com")
+
+
+@pytest.mark.long
+def test_the_managers_refusal_of_a_route_has_its_line(tmp_path: Path, busybox: str) -> None:
+    """It survives forwarding to the leader, and a label has one too."""
+    start = "services:\n  web:\n    image: test:1\n    expose: [80]\n"
+    routes = "    x-orch:\n      routes:\n        - shop.test\n        - '*.example.org/api'\n"
+    label = f"    deploy:\n      labels: {{{SETTINGS['routes'].label}: '*.example.org'}}\n"
+    file = tmp_path / "refused.yml"
+    playground = Playground(f"lines-{os.getpid()}", unique_subnet(5), tmp_path, managers=2)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.orch("cluster", "update", "--acme-directory=https://192.0.2.1/unused")
+        for node, command, text, line in ((1, "deploy", routes, 8), (2, "plan", routes, 8), (2, "deploy", label, 6)):
+            file.write_text(start + text)
+            refused = playground.orch("stack", command, "-c", str(file), "shop", node=node, ok=False)
+            assert f"refused.yml:{line}: service shop_web" in refused.stderr
 
 
 class Echo(BaseHTTPRequestHandler):
@@ -82,7 +133,8 @@ def check_refusals(lab: Lab, servers: NameServers) -> None:
             ("auto", "", "does not support"),
             (with_extras, "", "needs more packages"),
             ("ddns", "hunter2", "ddns takes AUTH_TOKEN, DDNS_SERVER"),
-            ("ddns", "AUTH_TOKEN=hunter2", "may be missing or wrong"),
+            ("ddns", "AUTH_TOKEN=hunter2", "ALGORITHM:KEY_NAME:SECRET"),
+            ("ddns", servers.variables("unknown"), "it rejects the credentials"),
         ):
             refused = set_zone(lab, variables, provider=provider, ok=False).stderr
             assert reason in refused
@@ -96,24 +148,25 @@ def check_refusals(lab: Lab, servers: NameServers) -> None:
 def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: Path, busybox: str) -> None:
     with dns_lab(tmp_path, busybox) as (lab, servers):
         check_refusals(lab, servers)
-        assert "orch domain dns example.com" in lab.deploy("shop", web=service("*.example.com"), ok=False).stderr
-        set_zone(lab, servers.variables("unknown"))
+        refused = lab.deploy("shop", web=service("*.example.com"), ok=False)
+        assert re.search(r":1: service shop_web.*orch domain dns example.com", refused.stderr, re.DOTALL)
+        set_zone(lab, servers.variables("reader"))
         refused = lab.deploy("shop", web=service("private.example.com"), ok=False)
         assert "requires an external account binding" in refused.stderr
         bind_account(lab, "x" * 43)
         wait_for_error(lab, "rejects the external account binding")
         bind_account(lab)
-        wait_for_error(lab, "it rejects the credentials")
-        set_zone(lab, servers.variables("reader"))
-        wait_for(lambda: "denied" in (tmp_path / "ns0/log").read_text(), "an update that BIND refuses", 120)
+        wait_for_error(lab, "answered the update with REFUSED")
         set_zone(lab, servers.variables())
         lab.sites("private.example.com")
         assert lab.pebble.validations("private.example.com") == 1
 
-        set_zone(lab, "", "alias.example.com", "cname")
+        resolver = f"--resolver={servers.addresses[0]}"
+        lab.playground.orch("domain", "dns", "_acme-challenge.alias.example.com", "--provider=cname", resolver)
+        assert servers.addresses[0] in lab.playground.orch("domain", "ls").stdout
         lab.deploy("more", "-d", web=service("*.alias.example.com", "outside.example.com", "delegated.example.com"))
         wait_for_error(lab, "leads to _acme-challenge.example.net, which is in no zone")
-        wait_for_error(lab, "not authoritative for _acme-challenge.delegated.example.com")
+        wait_for_error(lab, "delegated.example.com is a zone of its own")
         lab.sites("ann.alias.example.com")
 
         for words in (

@@ -25,6 +25,9 @@ class Provider:
         self.records: set[tuple[str, str]] = set()
         self.aliases: dict[str, str] = {}
         self.written: list[tuple[str, str]] = []
+        self.lag = DnsResult("it has not appeared")
+        #: The zone whose name servers take a minute for each answer.
+        self.hanging = ""
         self.attach()
 
     def attach(self) -> None:
@@ -47,7 +50,8 @@ class Provider:
         elif step.action == DnsAction.DELETE:
             self.records.discard(record)
         elif step.action == DnsAction.CONFIRM and record not in self.records:
-            return DnsResult("it has not appeared")
+            await asyncio.sleep(60 if step.zone == self.hanging else 0)
+            return self.lag
         return DnsResult(alias=self.aliases.get(step.name, ""))
 
     async def set(self, zone: str = "example.com", token: str = "right") -> None:
@@ -150,3 +154,27 @@ async def test_a_cname_takes_a_team_only_to_its_own_challenges(world: World) -> 
     for host, (_, reason) in cases.items():
         assert reason in world.status(host).error
     assert provider.written == [("example.com", "_acme-challenge.shop.example.com")]
+
+
+@pytest.mark.promise
+@simulated()
+async def test_a_wait_is_explained_and_a_resolvers_cache_does_not_fail_it(world: World) -> None:
+    provider = Provider(world)
+    provider.lag = DnsResult("the resolver lacks it", may_be_stale=True)
+    await provider.set("_acme-challenge.shop.example.com", token="ignored")
+    await world.deploy(routed(WILDCARD), wait_s=20)
+    assert (world.status(WILDCARD).delay, world.status(WILDCARD).error, world.orders) == (provider.lag.error, "", [])
+    await asyncio.sleep(defaults.DNS_RESOLVER_WAIT_MS / 1000 + 10)
+    assert (world.status(WILDCARD).delay, world.status(WILDCARD).source) == ("", CERTIFICATE_SOURCE_ACME)
+
+
+@pytest.mark.promise
+@simulated()
+async def test_name_servers_that_hang_leave_processes_for_other_zones(world: World) -> None:
+    provider = Provider(world)
+    provider.hanging = "example.com"
+    await provider.set(token="ignored")
+    await provider.set("example.org")
+    await world.deploy(routed(*(f"h{number}.example.com" for number in range(8))), wait_s=5)
+    await world.deploy(routed("*.example.org", name="blog"), wait_s=12)
+    assert [order.host for _, order in world.orders] == ["*.example.org"]

@@ -13,12 +13,14 @@ from orch_cli.options.credential_files import read_variables
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
 from orch_model.ingress.parsing import parse_host
+from orch_model.ingress.syntax import CHALLENGE_PREFIX
 from orch_proto.control_pb2 import DnsZoneSummary
 
 _ZONES: Final = Listing[DnsZoneSummary](
     columns=(
         Column("Zone", "ZONE", lambda zone: zone.name),
         Column("Provider", "PROVIDER", lambda zone: zone.provider),
+        Column("Resolvers", "RESOLVERS", lambda zone: ",".join(zone.resolvers)),
         Column("Hosts", "HOSTS", lambda zone: str(zone.hosts)),
         Column("UpdatedAt", "UPDATED", lambda zone: format_ago(zone.updated_at_unix_ms)),
     ),
@@ -27,8 +29,9 @@ _ZONES: Final = Listing[DnsZoneSummary](
 
 
 def _zone(text: str) -> str:
+    prefix = CHALLENGE_PREFIX if text.startswith(CHALLENGE_PREFIX) else ""
     try:
-        return parse_host(text)
+        return prefix + parse_host(text.removeprefix(prefix))
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
 
@@ -47,6 +50,13 @@ def _configure_dns(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="the provider's options, such as AUTH_TOKEN='...'; - reads standard input; omit it to see their names",
     )
+    parser.add_argument(
+        "--resolver",
+        action="append",
+        default=[],
+        metavar="ADDRESS",
+        help="a resolver that sees the zone as the CA does, if the managers see a private copy (repeatable)",
+    )
     parser.epilog = "The providers: https://dns-lexicon.github.io/dns-lexicon/configuration_reference.html"
 
 
@@ -57,7 +67,7 @@ def _run_dns(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
 
 async def _set_zone(arguments: argparse.Namespace, options: dict[str, str]) -> int:
     async with connect(arguments) as cluster:
-        await cluster.routes.set_dns_zone(arguments.zone, arguments.provider, options)
+        await cluster.routes.set_dns_zone(arguments.zone, arguments.provider, options, resolvers=arguments.resolver)
     print(f"Names in {arguments.zone} are now validated through DNS.")
     return EXIT_OK
 

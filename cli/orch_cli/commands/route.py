@@ -32,7 +32,8 @@ class _CountedRoute(NamedTuple):
 
     def error(self) -> str:
         failure = self.route.failure
-        errors = (describe_failure(failure) if failure else "", self.route.certificate.error)
+        certificate = self.route.certificate
+        errors = (describe_failure(failure) if failure else "", certificate.error or certificate.delay)
         return "; ".join(filter(None, errors))
 
 

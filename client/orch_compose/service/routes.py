@@ -29,6 +29,7 @@ def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Proj
         if (route := _read_route(view, project)) is None:
             continue
         name = route_name(route)
+        project.route_marks[name] = node.mark
         needs_port = not route.port and not route.redirect
         if problem := invalid_route_reason(route):
             view.error("", problem)
@@ -94,10 +95,12 @@ def _check_passwords(view: MappingView, project: Project) -> None:
         view.error("passwords", f"the secret {key} is not valid", str(error))
 
 
-def complete_label_routes(service: MappingView, routes: Sequence[Route]) -> None:
+def complete_label_routes(service: MappingView, routes: Sequence[Route], project: Project) -> None:
     """Checks the routes from a label, and gives them the only port in ``expose``, which the managers do not see."""
     if service.view("x-orch").has("routes"):
         return
+    for route in routes:
+        project.route_marks[route_name(route)] = service.view("deploy").mark("labels")
     for problem in filter(None, map(invalid_route_reason, routes)):
         service.view("deploy").pair_error("labels", SETTINGS["routes"].label, problem)
     exposed = tcp_ports(service.strings("expose"))

@@ -82,7 +82,7 @@ def read_service(
     )
     spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
     read_settings(view, spec)
-    complete_label_routes(view, spec.endpoint.routes)
+    complete_label_routes(view, spec.endpoint.routes, project)
     spec.task.container.namespaces.user = read_user_namespace(view, spec.task.container)
     read_port_check(view, spec)
     if len(view.report.problems) == earlier_problems:

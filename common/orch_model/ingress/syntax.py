@@ -18,6 +18,8 @@ _HOST_LENGTH: Final = 253
 _PATH: Final = re.compile(r"(/(?!\.+(/|$))[-._~A-Za-z0-9]+)*")
 #: Names for which no public CA issues certificates (RFC 6761, and ICANN's name for private use).
 LOCAL_DOMAINS: Final = ("localhost", "test", "internal")
+#: Precedes a host in the name of its DNS challenge (RFC 8555, section 8.4).
+CHALLENGE_PREFIX: Final = "_acme-challenge."
 
 
 def is_valid_host(host: str) -> bool:

@@ -31,6 +31,7 @@ def _run(job: dict[str, Any]) -> dict[str, Any]:
         "spec": base64.b64encode(loaded.spec.SerializeToString()).decode(),
         "warnings": loaded.warnings,
         "inactive_services": loaded.inactive_services,
+        "route_marks": loaded.route_marks,
     }
 
 

@@ -54,7 +54,10 @@ async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
         raise StackFileError(_problems(result["problems"]))
     spec = StackSpec.FromString(base64.b64decode(result["spec"]))
     inactive = tuple(result["inactive_services"])
-    return LoadedStack(spec, (), _problems(result["warnings"]), text, NameSource.COMMAND_LINE, inactive)
+    marks = {route: Mark(*mark) for route, mark in result["route_marks"].items()}
+    return LoadedStack(
+        spec, (), _problems(result["warnings"]), text, NameSource.COMMAND_LINE, inactive, route_marks=marks
+    )
 
 
 def _problems(rows: list[Any]) -> tuple[Problem, ...]:

@@ -26,6 +26,7 @@ from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, describe_owner, name_owner
 from orch_model.images.image_mounts import all_images
 from orch_model.ingress.route_secrets import route_secrets
+from orch_model.ingress.syntax import route_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
 from orch_model.services.modes import mention
@@ -50,6 +51,8 @@ class Excess(NamedTuple):
     option: str = ""
     value: str = ""
     denial: Denial = Denial.SCOPE
+    #: The host and path of the route that has it, if any.
+    route: str = ""
 
 
 class Allowance:
@@ -97,7 +100,11 @@ class Allowance:
         if command := allowing_command(self._team, everything, self._used_ports(specs)):
             advice = f"leave that out, or have an admin run: {command}"
         raise PermissionDenied(
-            what, f"it exceeds what team {self._team.name} may use: {why}", advice, denial=everything[0].denial
+            what,
+            f"it exceeds what team {self._team.name} may use: {why}",
+            advice,
+            denial=everything[0].denial,
+            route=everything[0].route,
         )
 
     def _name(self, spec: Any) -> Iterator[Excess]:
@@ -151,7 +158,7 @@ class Allowance:
             yield from self._content(Secret, use.id)
         for route in spec.endpoint.routes:
             if not allows_host(self._team, route.host):
-                yield Excess(f"the host {route.host}", "--domain", route.host)
+                yield Excess(f"the host {route.host}", "--domain", route.host, route=route_name(route))
         yield from self._ports(spec.endpoint.ports)
 
     def _ports(self, ports: Iterable[PortConfig]) -> Iterator[Excess]:

@@ -192,17 +192,21 @@ def _admit(after: StoreReader, service: Service, route: Route, present: HostGuar
         subject = f"service {name_of(service)}: secret {guard.passwords} cannot guard {route.host}"
         secret = after.get(Secret, guard.passwords_id) or Secret()
         if secret.spec.templated:
-            raise InvalidArgument(what, f"{subject}: only tasks expand templates", "remove its template_driver")
+            raise InvalidArgument(
+                what, f"{subject}: only tasks expand templates", "remove its template_driver", route=route.host
+            )
         try:
             parse_passwords(secret.spec.data)
         except ValueError as error:
-            raise InvalidArgument(what, f"{subject}: {error}") from None
+            raise InvalidArgument(what, f"{subject}: {error}", route=route.host) from None
     if login_host(guard) == login_host(present.guard):
         return bound_guard(after, service, guard, present)
     routed = routed_login_owner(after, guard)
     if routed and not may_decide_for(routed, service):
         why = f"the login {guard.login} belongs to another team, which would see the cookies of {route.host}"
-        raise FailedPrecondition(what, why, "use a login service of the same team, or of the administrators")
+        raise FailedPrecondition(
+            what, why, "use a login service of the same team, or of the administrators", route=route.host
+        )
     return bound_guard(after, service, guard)
 
 

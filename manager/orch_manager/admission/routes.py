@@ -75,7 +75,7 @@ def admit_routes(
         before, after = Claims(reader), Claims(reader, replaced)
         for claim in new:
             if rival := after.rival(claim):
-                raise FailedPrecondition(what, *_conflict(claim, rival, request))
+                raise FailedPrecondition(what, *_conflict(claim, rival, request), route=route_name(claim.route))
             if claim.route.certificate_id:
                 warnings += _check_certificate(reader, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
@@ -185,7 +185,9 @@ def _check_certificate(
     secret = request.new_secrets.get(route.certificate_id) or reader.get(Secret, route.certificate_id) or Secret()
     if problem := _certificate_problem(secret.spec.data, route.host, request.now_ms):
         advice = f"give it a valid chain for {route.host} and its key, for example: cat fullchain.pem privkey.pem"
-        raise InvalidArgument(what, f"service {claim.service}: secret {route.certificate} {problem}", advice)
+        raise InvalidArgument(
+            what, f"service {claim.service}: secret {route.certificate} {problem}", advice, route=route_name(route)
+        )
 
 
 def _certificate_problem(data: bytes, host: str, now_ms: int) -> str:
@@ -205,7 +207,8 @@ def _check_wildcards(reader: StoreReader, new: Sequence[Claim], before: Claims, 
         was_without = host in before.hosts and host not in before.certificates
         if host not in after.certificates and not was_without and lacks_zone(reader, host):
             reason = f"service {claim.service}: orch cannot order a certificate for {host} without its DNS zone"
-            raise FailedPrecondition(what, reason, f"{zone_advice(host)}; or give the route your own `certificate`")
+            advice = f"{zone_advice(host)}; or give the route your own `certificate`"
+            raise FailedPrecondition(what, reason, advice, route=route_name(claim.route))
 
 
 def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:
@@ -214,7 +217,9 @@ def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:
     if other.route.certificate_id != route.certificate_id:
         services = " and ".join(sorted({other.service, claim.service}))
         reason = f"the routes of {services} have different certificates for {route.host}"
-        raise InvalidArgument(what, reason, "name it in one route only: it serves all paths of the host")
+        raise InvalidArgument(
+            what, reason, "name it in one route only: it serves all paths of the host", route=route_name(route)
+        )
 
 
 def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> None:
@@ -229,7 +234,9 @@ def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> Non
         for route in chain:
             if route.host in changed or route.redirect in changed:
                 reason = f"the redirect from {route_name(route)} to {route.redirect} leads into a loop"
-                raise InvalidArgument(what, reason, "redirect to a host that a service answers")
+                raise InvalidArgument(
+                    what, reason, "redirect to a host that a service answers", route=route_name(route)
+                )
 
 
 def _redirect_chain(claims: Claims, first: Route) -> list[Route]:

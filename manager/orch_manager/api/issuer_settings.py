@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections import defaultdict
 from collections.abc import Callable
@@ -9,14 +10,14 @@ from typing import Final
 
 from orch_manager.errors import translate_errors
 from orch_manager.route_certificates.dns_orders import DnsOrders
-from orch_manager.state.dns_zones import CNAME_ONLY, KEYS_ID, issuer_keys, zone_of
+from orch_manager.state.dns_zones import CNAME_ONLY, KEYS_ID, challenge_name, issuer_keys, zone_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
 from orch_model.ingress.entrances import held_routes
-from orch_model.ingress.syntax import is_local_host, is_valid_host, is_wildcard
+from orch_model.ingress.syntax import CHALLENGE_PREFIX, is_local_host, is_valid_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.control_pb2 import DnsZoneSummary, RemoveDnsZoneRequest, SetDnsZoneRequest, SetExternalAccountRequest
 from orch_proto.objects_pb2 import DnsZone, IssuerKeys, Service
@@ -33,13 +34,19 @@ async def set_zone(store: Store, orders: DnsOrders, request: SetDnsZoneRequest) 
         ResourceExhausted: there are too many zones.
     """
     name, what = request.name, "cannot set the DNS zone"
-    zone = DnsZone(provider=request.provider, options=request.options)
-    if not is_valid_host(name) or is_wildcard(name) or "." not in name:
+    zone = DnsZone(provider=request.provider, options=request.options, resolvers=request.resolvers)
+    domain = name.removeprefix(CHALLENGE_PREFIX)
+    if not is_valid_host(domain) or is_wildcard(domain) or "." not in domain:
         raise InvalidArgument(what, f"{name!r} is not a valid zone", "write a name such as example.com")
     if is_local_host(name):
         raise InvalidArgument(what, f"the local CA signs for all names in {name}", "deploy their routes without a zone")
     if not re.fullmatch(r"[a-z0-9]+", zone.provider):
         raise InvalidArgument(what, "a provider's name has only lower-case letters and digits", _SEE_HELP)
+    for resolver in zone.resolvers:
+        try:
+            ipaddress.ip_address(resolver)
+        except ValueError:
+            raise InvalidArgument(what, f"the resolver {resolver!r} is not an IP address", _SEE_HELP) from None
     if zone.provider == CNAME_ONLY:
         if zone.options:
             raise InvalidArgument(what, f"the provider {CNAME_ONLY} takes no credentials", "leave out --env-file")
@@ -86,7 +93,11 @@ def list_zones(reader: StoreReader) -> list[DnsZoneSummary]:
     hosts = _hosts_by_zone(reader)
     return [
         DnsZoneSummary(
-            name=name, provider=zone.provider, hosts=len(hosts[name]), updated_at_unix_ms=zone.updated_at_unix_ms
+            name=name,
+            provider=zone.provider,
+            hosts=len(hosts[name]),
+            updated_at_unix_ms=zone.updated_at_unix_ms,
+            resolvers=zone.resolvers,
         )
         for name, zone in sorted(issuer_keys(reader).dns_zones.items())
     ]
@@ -97,7 +108,7 @@ def _hosts_by_zone(reader: StoreReader) -> defaultdict[str, list[str]]:
     routes = [route for service in reader.all(Service) if not service.pending_delete for route in held_routes(service)]
     hosts = defaultdict(list)
     for host in {route.host for route in routes} - {route.host for route in routes if route.certificate_id}:
-        hosts[zone_of(host, zones)].append(host)
+        hosts[zone_of(challenge_name(host), zones)].append(host)
     return hosts
 
 

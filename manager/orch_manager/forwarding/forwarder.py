@@ -19,7 +19,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
-from orch_rpc.errors import OutcomeUnknown, Unavailable, from_status, is_from_orch
+from orch_rpc.errors import OutcomeUnknown, Unavailable, from_rpc_error, is_from_orch
 from orch_rpc.method_access import Method
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
@@ -196,7 +196,7 @@ class Forwarder:
             raise _RetryableError(_NOT_LEADING) from error
         if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(error):
             # The error came from the leader. Pass it on unchanged.
-            raise from_status(error.code(), details) from error
+            raise from_rpc_error(error) from error
         self._channels.drop(parse_address(address))
         if never_connected(details):
             raise _RetryableError(details) from error

@@ -154,6 +154,7 @@ def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted
     may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + wanted.order_timeout_ms
     if may_be_running:
         limit = ""  # the order that has reached it may still succeed
+        status.delay = record.delay
     status.error = record.error or limit
     status.failures = record.failures
     status.next_attempt_unix_ms = max(earliest_ms)
@@ -192,12 +193,13 @@ def begin(record: AcmeRecord, now_ms: int) -> None:
     """Records an order before it starts, so that it counts even if the leader dies."""
     record.unfinished_unix_ms.append(now_ms)
     record.hold_unix_ms = now_ms + _SPACING_MS
-    record.terms_url = ""
+    record.terms_url = record.delay = ""
 
 
 def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) -> None:
     """Records the outcome of the last order."""
     issued, error = describe(outcome.pem.encode()), outcome.error
+    record.delay = ""
     if not error and issued.not_after_unix_ms > now_ms:
         del record.unfinished_unix_ms[:]  # the host validates, so interrupted orders did not fail to
         record.pem = outcome.pem.encode()

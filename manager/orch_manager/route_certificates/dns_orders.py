@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -20,24 +20,26 @@ from orch_manager.route_certificates.orders import (
     run_dns_step,
     run_order,
 )
-from orch_manager.state.dns_zones import CNAME_ONLY, KEYS_ID, issuer_keys, zone_of
+from orch_manager.state.dns_zones import CNAME_ONLY, KEYS_ID, challenge_name, issuer_keys, zone_of
 from orch_manager.store.errors import StoreBusy
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.rules import domain_covers
-from orch_model.ingress.syntax import is_valid_host, is_wildcard
+from orch_model.ingress.syntax import CHALLENGE_PREFIX, is_valid_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.objects_pb2 import ChallengeRecord, DnsZone, IssuerKeys
 from orch_support import loggers
 
 _log = loggers.get("certificates")
-_PREFIX: Final = "_acme-challenge."
 _CNAMES: Final = 5
 _LONGEST_POLL_S: Final = 15
 #: One address may stand for many name servers, and the CA may reach a slower one.
 _SETTLE_S: Final = 5
 _DELETE_RETRY_MS: Final = 600_000
+#: A shorter wait is not worth a write or a message.
+_QUIET_S: Final = 10
+_OnDelay = Callable[[str], Awaitable[None]]
 
 
 class _OrderError(Exception):
@@ -61,9 +63,10 @@ class DnsOrders:
 
     async def zone_problem(self, name: str, zone: DnsZone) -> str:
         """Signs in at a zone's provider. Returns why that fails, or an empty string."""
+        step = DnsStep(DnsAction.SIGN_IN, name, zone.provider, dict(zone.options), resolvers=list(zone.resolvers))
         try:
             async with asyncio.timeout(defaults.DNS_SIGN_IN_TIMEOUT_MS / 1000), self._signing_in:
-                return (await self.run_step(DnsStep(DnsAction.SIGN_IN, name, zone.provider, dict(zone.options)))).error
+                return (await self.run_step(step)).error
         except TimeoutError:
             return "the provider or the managers' resolver did not answer in time"
 
@@ -72,8 +75,11 @@ class DnsOrders:
         async with self._processes:
             return await self.run_order(order)
 
-    async def order(self, order: Order, team: str, is_wanted: Callable[[], bool]) -> Outcome:
-        """Orders a certificate for a team's host. It stops waiting for the name servers unless `is_wanted`."""
+    async def order(self, order: Order, team: str, is_wanted: Callable[[], bool], on_delay: _OnDelay) -> Outcome:
+        """Orders a certificate for a team's host.
+
+        It waits for the name servers only while `is_wanted`. If they are slow, `on_delay` gets the reason once.
+        """
         outcome = Outcome()
         try:
             async with asyncio.timeout(defaults.DNS_ORDER_TIMEOUT_MS / 1000):
@@ -82,7 +88,8 @@ class DnsOrders:
                 if not outcome.txt_value:  # it has failed, or the CA has reused a validation
                     return outcome
                 record.value = self._in_use[order.host] = outcome.txt_value
-                await self._publish(record, is_wanted)
+                zone = await self._create(record)
+                await self._wait_for(record, lambda: self._zone(record) == zone and is_wanted(), on_delay)
                 outcome.is_unvalidated = True
                 return replace(await self.ask_ca(replace(order, opened=outcome.opened)), is_opened=True)
         except _OrderError as error:
@@ -95,7 +102,7 @@ class DnsOrders:
 
     async def _locate(self, host: str, team: str) -> ChallengeRecord:
         """Returns where a host's record belongs."""
-        first = name = _PREFIX + host.removeprefix("*.")
+        first = name = challenge_name(host)
         for _ in range(_CNAMES):
             record = ChallengeRecord(zone=zone_of(name, issuer_keys(self._store).dns_zones), name=name)
             if not record.zone or is_wildcard(name) or not is_valid_host(name.replace("_", "x")):
@@ -110,7 +117,7 @@ class DnsOrders:
         else:
             raise _OrderError(f"{first} leads through too many CNAMEs; point it at the last name")
         if name != first and team and not self._is_challenge_of(team, name):
-            advice = f"point it at {_PREFIX}NAME, for a name in the team's domains"
+            advice = f"point it at {CHALLENGE_PREFIX}NAME, for a name in the team's domains"
             raise _OrderError(f"{first} leads to {name}, which team {team} may not change; {advice}")
         if self._zone(record).provider == CNAME_ONLY:
             raise _OrderError(f"{name} has no CNAME; add one that leads into a zone with a DNS provider")
@@ -118,26 +125,40 @@ class DnsOrders:
 
     def _is_challenge_of(self, team: str, name: str) -> bool:
         allowance = cluster_of(self._store).teams.get(team)
-        if allowance is None or not name.startswith(_PREFIX):
+        if allowance is None or not name.startswith(CHALLENGE_PREFIX):
             return False
-        host = name.removeprefix(_PREFIX)
+        host = name.removeprefix(CHALLENGE_PREFIX)
         return any(domain_covers(domain, each) for domain in allowance.domains for each in (host, f"*.{host}"))
 
-    async def _publish(self, record: ChallengeRecord, is_wanted: Callable[[], bool]) -> None:
-        """Creates a record, and waits until the name servers have it."""
+    async def _create(self, record: ChallengeRecord) -> DnsZone:
+        """Creates a record, and returns the settings that it has used."""
         async with self._lock(record):
             record.created_unix_ms = self._clock.unix_ms()
             await self._note(record, exists=True)
             zone = self._zone(record)
             if error := (await self._step(DnsAction.CREATE, record)).error:
                 raise _OrderError(error)
+        return zone
+
+    async def _wait_for(self, record: ChallengeRecord, is_wanted: Callable[[], bool], on_delay: _OnDelay) -> None:
+        """Waits until the name servers have a record."""
         loop = asyncio.get_running_loop()
-        deadline_s, delay_s = loop.time() + defaults.DNS_PROPAGATION_MS / 1000, 2
-        while error := (await self._step(DnsAction.CONFIRM, record)).error:
+        started_s, delay_s = loop.time(), 2
+        is_reported = False
+        while True:
+            async with self._lock(record):
+                result = await self._step(DnsAction.CONFIRM, record)
+            waited_s = loop.time() - started_s
+            if not result.error or (result.may_be_stale and waited_s > defaults.DNS_RESOLVER_WAIT_MS / 1000):
+                break
+            if waited_s > _QUIET_S and not is_reported:
+                with suppress(StoreBusy, ProposalError):
+                    await on_delay(result.error)
+                    is_reported = True
             for _ in range(delay_s):
                 await asyncio.sleep(1)
-                if loop.time() > deadline_s or self._zone(record) != zone or not is_wanted():
-                    raise _OrderError(error)
+                if loop.time() - started_s > defaults.DNS_PROPAGATION_MS / 1000 or not is_wanted():
+                    raise _OrderError(result.error)
             delay_s = min(2 * delay_s, _LONGEST_POLL_S)
         await asyncio.sleep(_SETTLE_S)
 
@@ -192,5 +213,6 @@ class DnsOrders:
         if not zone.provider:
             return DnsResult(error=f"the zone {record.zone} was removed; add it with orch domain dns")
         options = dict(zone.options) if action in (DnsAction.CREATE, DnsAction.DELETE) else {}
+        step = DnsStep(action, record.zone, zone.provider, options, record.name, record.value, list(zone.resolvers))
         async with self._processes:
-            return await self.run_step(DnsStep(action, record.zone, zone.provider, options, record.name, record.value))
+            return await self.run_step(step)

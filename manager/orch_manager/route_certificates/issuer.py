@@ -24,7 +24,7 @@ from orch_manager.route_certificates import decisions
 from orch_manager.route_certificates.decisions import Wanted
 from orch_manager.route_certificates.dns_orders import DnsOrders
 from orch_manager.route_certificates.orders import Order, Outcome, run_order, thumbprint_of
-from orch_manager.state.dns_zones import issuer_keys, zone_advice, zone_of
+from orch_manager.state.dns_zones import challenge_name, issuer_keys, zone_advice, zone_of
 from orch_manager.state.queries import name_of
 from orch_manager.state.routes import ingress_config, ingress_nodes
 from orch_manager.store.changes import Event
@@ -192,7 +192,7 @@ class Issuer:
         directory = config.acme_directory or self._directory
         if secret is not None or directory == ACME_OFF or is_local_host(host):
             return Wanted(secret)
-        zone = zone_of(host, keys.dns_zones)
+        zone = zone_of(challenge_name(host), keys.dns_zones)
         settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem)
         settings.update((cluster_of(reader).acme_eab_id + keys.acme_eab_key).encode())
         if zone:  # a CNAME may lead into any other
@@ -299,6 +299,12 @@ class Issuer:
         now = self._wanted(self._store, host, issuer_keys(self._store))
         return now is not None and (now.directory, now.zone) == (wanted.directory, wanted.zone)
 
+    async def _note_delay(self, host: str, reason: str) -> None:
+        def note(record: AcmeRecord, _keys: IssuerKeys, _now_ms: int) -> None:
+            record.delay = reason
+
+        await self._write([host], note)
+
     async def _check(self, item: HostCertificate, wanted: Wanted) -> None:
         def note(record: AcmeRecord, _keys: IssuerKeys, now_ms: int) -> None:
             decisions.finish_check(record, outcome, now_ms)
@@ -344,7 +350,8 @@ class Issuer:
         if not _is_in_progress(self._record(host), started_ms):
             return  # concurrent orders have reached the owner's limit
         if wanted.zone:
-            outcome = await self.dns.order(request(uses_dns=True), wanted.team, partial(self._is_still, host, wanted))
+            is_wanted, on_delay = partial(self._is_still, host, wanted), partial(self._note_delay, host)
+            outcome = await self.dns.order(request(uses_dns=True), wanted.team, is_wanted, on_delay)
         elif is_wildcard(host):
             outcome = Outcome(error=f"a wildcard needs its DNS zone; {zone_advice(host)}")
         elif nodes := _serving_nodes(self._store):

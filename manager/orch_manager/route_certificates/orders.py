@@ -6,13 +6,18 @@ import asyncio
 import base64
 import hashlib
 import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum, auto
+from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from orch_manager.children import run_child
 from orch_proto.defaults import ACME_ORDER_TIMEOUT_MS, DNS_STEP_TIMEOUT_MS
+
+#: Some providers use tldextract, which would download a list and store it. It also comes with one.
+DNS_VARIABLES: Final = {"TLDEXTRACT_PUBLIC_SUFFIX_LIST_URLS": "", "TLDEXTRACT_CACHE": ""}
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +90,7 @@ class DnsStep:
     options: dict[str, str] = field(repr=False)
     name: str = ""
     value: str = ""
+    resolvers: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +100,8 @@ class DnsResult:
     error: str = ""
     #: The target of the name's CNAME, if it has one.
     alias: str = ""
+    #: Only a resolver lacks the record, and it may have cached its absence.
+    may_be_stale: bool = False
 
 
 def _base64(data: bytes) -> str:
@@ -124,9 +132,11 @@ async def run_order(order: Order) -> Outcome:
 
 async def run_dns_step(step: DnsStep) -> DnsResult:
     """Runs a step in a child process, because the providers block."""
+    module = "dns_lookups" if step.action in (DnsAction.FOLLOW, DnsAction.CONFIRM) else "dns_providers"
+    request = json.dumps(asdict(step)).encode()
     try:
         async with asyncio.timeout(DNS_STEP_TIMEOUT_MS / 1000):
-            status, output = await run_child(f"{__package__}.dns_client", json.dumps(asdict(step)).encode())
+            status, output = await run_child(f"{__package__}.{module}", request, **DNS_VARIABLES)
     except TimeoutError:
         return DnsResult(error=f"the DNS provider of {step.zone} did not answer in time; check the managers' network")
     except OSError as error:

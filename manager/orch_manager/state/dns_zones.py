@@ -9,7 +9,7 @@ from typing import Final
 from orch_manager.state.routes import ingress_config
 from orch_manager.store.tables import StoreReader
 from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF
-from orch_model.ingress.syntax import is_local_host, is_wildcard
+from orch_model.ingress.syntax import CHALLENGE_PREFIX, is_local_host, is_wildcard
 from orch_proto.defaults import ACME_DIRECTORY
 from orch_proto.objects_pb2 import IssuerKeys
 
@@ -29,6 +29,11 @@ def default_directory() -> str:
     return os.environ.get(ACME_DIRECTORY_VARIABLE) or ACME_DIRECTORY
 
 
+def challenge_name(host: str) -> str:
+    """Returns the name at which the CA looks for a host's TXT record. It may be a zone of its own."""
+    return CHALLENGE_PREFIX + host.removeprefix("*.")
+
+
 def zone_of(name: str, zones: Container[str]) -> str:
     """Returns the longest zone that a name is in, or an empty string."""
     while name and name not in zones:
@@ -38,7 +43,7 @@ def zone_of(name: str, zones: Container[str]) -> str:
 
 def lacks_zone(reader: StoreReader, host: str) -> bool:
     """Returns whether a host is a wildcard for which orch can neither order nor sign a certificate."""
-    if not is_wildcard(host) or is_local_host(host) or zone_of(host, issuer_keys(reader).dns_zones):
+    if not is_wildcard(host) or is_local_host(host) or zone_of(challenge_name(host), issuer_keys(reader).dns_zones):
         return False
     return (ingress_config(reader).acme_directory or default_directory()) != ACME_OFF
 

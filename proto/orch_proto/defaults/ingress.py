@@ -139,6 +139,9 @@ DNS_STEP_TIMEOUT_MS: Final = _group.add(
 DNS_PROPAGATION_MS: Final = _group.add(
     "time for a record to reach the name servers", 900_000, "ms", "limit", "most providers need under a minute"
 )
+DNS_RESOLVER_WAIT_MS: Final = _group.add(
+    "wait for a record if only a resolver answers", 120_000, "ms", "limit", "it may have cached its absence"
+)
 DNS_ORDER_TIMEOUT_MS: Final = _group.add(
     "duration of an order through DNS", 1_500_000, "ms", "limit", "all its steps and waits"
 )

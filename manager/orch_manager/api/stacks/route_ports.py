@@ -86,7 +86,7 @@ def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[st
             (route.port,) = candidates
         else:
             problem = unknown_port(route, candidates, "`ports`" if published else f"the image {image}")
-            raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}")
+            raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}", route=route_name(route))
     if _check_needs_port(spec):
         check = spec.task.container.healthcheck.http
         routed = {route.port for route in spec.endpoint.routes if route.port}

@@ -1,0 +1,143 @@
+"""The process for a `DnsStep` at the provider. It reads it from standard input and prints the `DnsResult`."""
+
+from __future__ import annotations
+
+import argparse
+import socket
+import sys
+from typing import Any, Final
+
+import dns.exception
+import dns.query
+import dns.rcode
+import dns.tsig
+import dns.update
+import requests
+from lexicon import client
+from lexicon.config import ConfigResolver
+from lexicon.exceptions import AuthenticationError, ProviderNotAvailableError
+
+from orch_manager.children import network_reason
+from orch_manager.route_certificates.dns_lookups import NOT_IN_DNS, StepError, apex_of, serve_step
+from orch_manager.route_certificates.orders import DnsAction, DnsResult, DnsStep
+
+#: One guesses the provider and runs programs for that. The other edits a file on whichever manager leads.
+_EXCLUDED: Final = ("auto", "localzone")
+#: The lowest that nearly all providers accept.
+_TTL_S: Final = 600
+_UPDATE_TIMEOUT_S: Final = 10
+#: Without one of these prefixes, a provider takes the option for a path on whichever manager leads.
+_PREFIXES: Final = {
+    ("googleclouddns", "auth_service_account_info"): ("base64::",),
+    ("powerdns", "pdns_server"): ("https://", "http://"),
+    ("transip", "auth_api_key"): ("base64::",),
+}
+_REJECTED: Final = "it rejects the credentials, or does not have the zone"
+_REASONS: Final = {
+    AuthenticationError: _REJECTED,
+    dns.tsig.PeerBadTime: "its clock differs from the leader's",
+    dns.tsig.PeerError: _REJECTED,
+    dns.exception.Timeout: "it did not answer in time",
+}
+
+
+def _options(step: DnsStep, known: dict[str, Any]) -> dict[str, Any]:
+    """Returns the provider's options with their defaults. A name is not quoted: a stray token looks like one."""
+    options = {name: default for name, default in known.items() if not name.endswith("_file")}
+    advice = f"{step.provider} takes {', '.join(options).upper()}"
+    for variable, value in step.options.items():
+        name = variable.lower().removeprefix(f"lexicon_{step.provider}_")
+        if name not in options:
+            raise StepError(f"one of the variables is unknown: {advice}")
+        if not value:
+            raise StepError(f"{name.upper()} is empty")
+        prefixes = _PREFIXES.get((step.provider, name))
+        if prefixes and not value.startswith(prefixes):
+            raise StepError(f"{name.upper()} must start with {' or '.join(prefixes)}, and cannot name a file")
+        if isinstance(known[name], bool):
+            options[name] = value.lower() in ("true", "yes", "1")
+        elif isinstance(known[name], int | float):
+            options[name] = type(known[name])(value)
+        else:
+            options[name] = value
+    if not step.options:
+        raise StepError(f"there are no credentials: {advice}")
+    return options
+
+
+def _provider(step: DnsStep) -> client.Client:
+    if step.provider in _EXCLUDED:
+        raise StepError(f"orch does not support the provider {step.provider}")
+    # Without resolve_zone_name, the library downloads a list to guess the zone.
+    settings = {"provider_name": step.provider, "domain": step.zone, "resolve_zone_name": True, "ttl": _TTL_S}
+    config = ConfigResolver().with_dict(settings)  # type: ignore[no-untyped-call]
+    try:
+        provider = client.Client(config)
+    except dns.exception.DNSException as error:
+        raise StepError(NOT_IN_DNS.format(step.zone)) from error
+    except ProviderNotAvailableError as error:
+        if "extra dependencies" not in str(error):
+            raise StepError(f"dns-lexicon has no provider named {step.provider}") from error
+        command = f"{sys.executable} -m pip install 'dns-lexicon[{step.provider}]'"
+        raise StepError(f"the provider {step.provider} needs more packages; on every manager, run {command}") from error
+    apex_of(step.zone)  # the library would settle for a top-level domain
+    parser = argparse.ArgumentParser()
+    provider.provider_class.configure_parser(parser)
+    config.with_dict({step.provider: _options(step, vars(parser.parse_args([])))})
+    return provider
+
+
+def _send_update(step: DnsStep) -> None:
+    """Serves the provider ddns (RFC 2136). That of dns-lexicon ignores the server's answer, even a refusal."""
+    options = _options(step, {"auth_token": "", "ddns_server": ""})
+    if options["auth_token"].count(":") != 2 or not options["ddns_server"]:
+        raise StepError("ddns needs AUTH_TOKEN='ALGORITHM:KEY_NAME:SECRET' and DDNS_SERVER=ADDRESS")
+    algorithm, key_name, secret = options["auth_token"].split(":")
+    apex = apex_of(step.zone)
+    # An update without changes serves to sign in.
+    update = dns.update.UpdateMessage(apex, keyring=dns.tsig.Key(key_name, secret, algorithm))
+    if step.action == DnsAction.CREATE:
+        update.add(f"{step.name}.", _TTL_S, "TXT", step.value)
+    elif step.action == DnsAction.DELETE:
+        update.delete(f"{step.name}.", "TXT", step.value)
+    with socket.create_connection((options["ddns_server"], 53), _UPDATE_TIMEOUT_S) as connection:
+        connection.settimeout(0)
+        code = dns.query.tcp(update, "", _UPDATE_TIMEOUT_S, sock=connection).rcode()
+    if code != dns.rcode.NOERROR:
+        advice = f"check that it is the primary, and lets the key change {step.name or 'TXT records'}"
+        raise StepError(f"the name server of {apex} answered the update with {dns.rcode.to_text(code)}; {advice}")
+
+
+def _call_provider(step: DnsStep) -> None:
+    with _provider(step) as zone:  # this signs in
+        if step.action == DnsAction.CREATE:
+            zone.create_record("TXT", f"{step.name}.", step.value)
+        elif step.action == DnsAction.DELETE:
+            zone.delete_record(None, "TXT", f"{step.name}.", step.value)
+
+
+def _reason(error: Exception, step: DnsStep) -> str:
+    """Leaves out the text of a foreign error, in which providers repeat the credentials."""
+    if isinstance(error, StepError):
+        return str(error)
+    if isinstance(error, requests.HTTPError) and error.response is not None:
+        reason = f"it answered with HTTP {error.response.status_code}"
+    else:
+        reason = network_reason(error, _REASONS) or f"a variable may be missing or wrong ({type(error).__name__})"
+    advice = "" if step.action == DnsAction.SIGN_IN else "; an admin can replace its credentials with orch domain dns"
+    return f"the DNS provider of {step.zone} failed: {reason}{advice}"
+
+
+def _serve(step: DnsStep) -> DnsResult:
+    try:
+        if step.provider == "ddns":
+            _send_update(step)
+        else:
+            _call_provider(step)
+    except Exception as error:  # each provider has its own
+        return DnsResult(error=_reason(error, step))
+    return DnsResult()
+
+
+if __name__ == "__main__":
+    serve_step(_serve)
