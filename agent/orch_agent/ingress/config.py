@@ -300,6 +300,7 @@ if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }
   http-request set-path "%[{route_entry.field("prefix_to_strip")},concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" \
 if strips
   http-request redirect prefix https://%[{route_entry.field("redirect")}] code 308 if redirects
+  {sticky.ON_REQUEST}
   {guard_rules.TO_TASK}
   {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
@@ -313,7 +314,6 @@ if strips
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
   http-request add-header X-Forwarded-Prefix %[{route_entry.field("prefix_to_strip")}] if strips
-  {sticky.ON_REQUEST}
   {sticky.ON_RESPONSE}
   # Their clients reconnect by themselves. A stream that answers a POST has an end, and could not be resumed.
   http-response set-var-fmt(txn.stream) %b/%s \

@@ -78,7 +78,7 @@ local function question(txn)
   local host, path = login_of(txn:get_var("txn.parts"))
   local lines = {
     "PROXY UNKNOWN",
-    "GET " .. path .. " HTTP/1.0", -- so that the answer has no chunks
+    "GET " .. path .. " HTTP/1.0", -- so that the connection ends with the answer
     "host: " .. host,
     "x-forwarded-proto: https",
     "x-forwarded-host: " .. txn:get_var("txn.host"),
@@ -112,6 +112,19 @@ local function exchange(request)
   return text
 end
 
+-- Returns the content of a chunked body, or nil if it is incomplete.
+local function join_chunks(body)
+  local chunks, position = {}, 1
+  repeat
+    local digits, start = body:match("^(%x+)\r\n()", position)
+    local size = digits and tonumber(digits, 16)
+    if not size or size < 0 or size > #body then return nil end
+    table.insert(chunks, body:sub(start, start + size - 1))
+    position = start + size + 2
+  until size == 0
+  return table.concat(chunks)
+end
+
 -- Returns the status, the values of each header, and the body. The status is 0 unless all headers have arrived.
 local function parse(text)
   local status, head, body = text:match("^HTTP/%S+ (%d+)(.-)\r\n\r\n(.*)")
@@ -121,7 +134,8 @@ local function parse(text)
     headers[name] = headers[name] or {}
     table.insert(headers[name], value)
   end
-  if #text > REPLY_BYTES or headers["transfer-encoding"] or headers["content-encoding"] then
+  if headers["transfer-encoding"] then body = join_chunks(body) end
+  if #text > REPLY_BYTES or not body or headers["content-encoding"] then
     headers["content-type"], body = {"text/plain"}, "sign in to use this site\n"
   end
   return tonumber(status), headers, body

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Collection
 from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 
@@ -201,3 +202,24 @@ async def test_no_other_route_answers_for_a_missing_login(rig: Rig) -> None:
         "web", route("shop.test"), route("shop.test/sso"), tasks=["web"], guards=guards, route_owner="shop"
     )
     assert (await rig.ask("shop.test/")).status == 200
+
+
+async def _refuse_in_chunks(task: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer):
+        await read_head(reader)
+        head = "HTTP/1.1 401 No\r\nConnection: close\r\nTransfer-Encoding: chunked"
+        writer.write(f"{head}\r\n\r\nb\r\nsign in\r\n0 \r\n3\r\n{task}\r\n0\r\n\r\n".encode())
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_a_sticky_login_service_whose_page_has_no_length(rig: Rig) -> None:
+    """A client's questions stay with one task. The page may come in chunks, as it does with `protocol: h2c`."""
+    for task in ("one", "two"):
+        rig.programs[task] = partial(_refuse_in_chunks, task)
+    await rig.assign("auth", route("auth.internal", sticky=True), tasks=["one", "two"], route_owner="sso")
+    await close_shop(rig, GUARD)
+    first = await rig.ask("shop.test/")
+    assert first.body in (b"sign in\r\n0 one", b"sign in\r\n0 two")
+    cookie = {"Cookie": first.headers["set-cookie"].partition(";")[0]}
+    assert {(await rig.ask("shop.test/", cookie)).body for _ in range(6)} == {first.body}
