@@ -238,6 +238,25 @@ async def test_a_login_does_not_fall_to_a_shorter_path(world: World) -> None:
 
 
 @simulated
+async def test_a_login_is_bound_to_a_route_that_comes_later(world: World) -> None:
+    """`docker stack deploy` creates one service after another. Another stack's route needs an update of the guard."""
+    await world.deploy(web=web(LOGIN), site=web("auth.test"))
+    spec = world.spec("shop_site")
+    spec.annotations.name, spec.endpoint.routes[0].path = "shop_sso", "/verify"
+    await world.call("Create", control.CreateRequest(spec={"service": spec}))
+    assert in_force(world).login_route_path == "/verify"
+    await remove(world, "shop_sso")
+    assert "has no route of its own" in said(await world.update(world.spec()))
+
+    await world.deploy("sso", site=web("sso.test"))
+    await world.deploy(web=web(LOGIN.replace("auth", "sso")))
+    await world.deploy("sso", site=web("sso.test, sso.test/verify"))
+    assert not in_force(world).login_route_path
+    await world.update(world.spec())
+    assert in_force(world).login_route_path == "/verify"
+
+
+@simulated
 async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
     """It then no longer decides for the administrators."""
     await world.deploy("shop-auth", web=web("auth.test"))

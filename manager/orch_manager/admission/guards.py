@@ -70,7 +70,7 @@ def admit_guards(
         after.set(type(item), item.id, item)
     declaring = [service for name in declarers for service in after.find(Service, name=name)]
     declared, warnings = _declarations(reader, after, declaring, what, is_deploy=is_deploy)
-    declared |= dict(_with_new_passwords(reader, after, declaring, declared))
+    declared |= dict(_renewed_guards(reader, after, declaring, declared))
     edited = {item.id: item for item in written if isinstance(item, Service)}
     if not declarers:
         declared.update(_guards_of_returning_paths(reader, after, edited.values()))
@@ -116,30 +116,43 @@ def _declarations(
                 guard = declared[host] = _admit(after, service, route, present, what)
                 if not is_deploy and route.guard.login == present.guard.login:
                     guard.login_owner = present.login_owner
+                    guard.login_route_path = _login_route_path(after, present)
                 if guard_of(before, host) and (lost := _lost_parts(present.guard, route.guard)):
                     warnings.append(f"{host} may admit more clients now: its route no longer has {lost}")
                 warnings += _login_warnings(after, host, guard, present)
     return declared, warnings
 
 
-def _with_new_passwords(
+def _renewed_guards(
     before: StoreReader, after: StoreReader, declaring: Collection[Service], declared: Guards
 ) -> Iterator[tuple[str, HostGuard]]:
-    """Yields the owner's guards that no route declares, if a declared guard has new content for their secret."""
-    latest = {each.guard.passwords: each.guard.passwords_id for each in declared.values() if each}
-    if not any(latest):
-        return
-    ids = {service.id for service in declaring}
-    for stack_id in {service.stack_id for service in declaring if service.stack_id}:
+    """Yields the owner's other guards whose login has got its route, or whose secret has new content.
+
+    `docker stack deploy` may create a login service after the guard. Only a guard without a route to declare it takes
+    the passwords of a declared one.
+    """
+    routed = [service for service in declaring if service.spec.endpoint.routes]
+    ids = {service.id for service in routed}
+    for stack_id in {service.stack_id for service in routed if service.stack_id}:
         ids.update(service.id for service in before.find(Service, stack_id=stack_id))
+    kept = {host: each for key in ids for host, each in (before.get(Service, key) or Service()).guards.items()}
     with_route = {host for key in ids for host in declaring_routes(after.get(Service, key) or Service())}
-    for key in ids:
-        for host, kept in (before.get(Service, key) or Service()).guards.items():
-            secret_id = latest.get(kept.guard.passwords)
-            if secret_id and secret_id != kept.guard.passwords_id and host not in with_route:
-                renewed = deepcopy(kept)
-                renewed.guard.passwords_id = secret_id
-                yield host, renewed
+    latest = {each.guard.passwords: each.guard.passwords_id for each in declared.values() if each}
+    for host in kept.keys() - declared.keys():
+        renewed = deepcopy(kept[host])
+        renewed.login_route_path = _login_route_path(after, renewed)
+        if host not in with_route and (secret_id := latest.get(renewed.guard.passwords)):
+            renewed.guard.passwords_id = secret_id
+        if renewed != kept[host]:
+            yield host, renewed
+
+
+def _login_route_path(reader: StoreReader, stored: HostGuard) -> str:
+    """Returns the path that a login is bound to, or the longer one at which its owner now answers it."""
+    target = routed_login(reader, stored.guard) if stored.guard.login else None
+    if target is None or owner_key(target.service) != stored.login_owner:
+        return stored.login_route_path
+    return max(stored.login_route_path, target.route.path, key=len)
 
 
 def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[str], what: str) -> None:

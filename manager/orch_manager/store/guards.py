@@ -42,7 +42,7 @@ def _routed_hosts(service: Service) -> set[str]:
 
 def holders(reader: StoreReader, host: str) -> list[Service]:
     """Returns the services that hold a route of a host, or cover it."""
-    covering = (service for service in reader.find(Service, guarded=host) if host in service.covered_hosts)
+    covering = reader.find(Service, covered=host)
     return list({service.id: service for service in (*_route_holders(reader, host), *covering)}.values())
 
 
@@ -121,26 +121,21 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
         originals: the written services as they were before, by ID. None for a new one.
         declared: what a user has declared with these writes.
     """
+    changed = {key: old for key, old in originals.items() if _facts(old) != _facts(after.get(Service, key))}
+    if not changed and not declared:
+        return []
     before = PendingState(after)
     hosts = set(declared)
     concerned: dict[str, Service] = {}
-    new_owners: dict[str, str] = {}
     for service_id, old in originals.items():
         before.set(Service, service_id, old)
-        new = after.get(Service, service_id)
-        if _facts(new or Service()) == _facts(old or Service()):
-            continue
+    for service_id, old in changed.items():
         hosts.update(old.guards if old else ())
-        if new is None:
-            continue
-        concerned[service_id] = new
-        hosts |= held_hosts(new)
-        if old is not None and owner_key(old) != owner_key(new):
-            new_owners[owner_key(old)] = owner_key(new)
-    if new_owners:
-        hosts.update(host for service in after.all(Service) for host in service.guards)
-    hosts |= {wildcard_of(host) for host in hosts if _route_holders(after, wildcard_of(host))}
-    hosts |= {host for wildcard in filter(is_wildcard, hosts) for host in guarded_below(before, wildcard)}
+        if new := after.get(Service, service_id):
+            concerned[service_id] = new
+            hosts |= held_hosts(new)
+    new_owners = _new_owners(before, concerned.values())
+    hosts = _with_dependent_hosts(before, after, hosts, new_owners)
     services = {host: _route_holders(after, host) for host in hosts}
     concerned |= {service.id: service for group in services.values() for service in group}
     # Once for each service, which may have hundreds of hosts.
@@ -158,8 +153,25 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
     return [service for service in corrected if service != concerned[service.id]]
 
 
-def _facts(service: Service) -> object:
+def _new_owners(before: StoreReader, services: Iterable[Service]) -> dict[str, str]:
+    """Returns the `owner_key` of each service that has joined a team or a stack, by its earlier one."""
+    pairs = ((owner_key(before.get(Service, new.id) or new), owner_key(new)) for new in services)
+    return {old: new for old, new in pairs if old != new}
+
+
+def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[str], owners: Iterable[str]) -> set[str]:
+    """Adds the hosts whose logins are bound to `owners`, each host's wildcard, and the guarded hosts below that."""
+    found = hosts | {
+        host for owner in owners for each in after.find(Service, login_owner=owner) for host in each.guards
+    }
+    found |= {wildcard_of(host) for host in found if _route_holders(after, wildcard_of(host))}
+    return found | {host for wildcard in filter(is_wildcard, found) for host in guarded_below(before, wildcard)}
+
+
+def _facts(service: Service | None) -> object:
     """Returns all that guards depend on. Most writes change none of it."""
+    if service is None:
+        return None
     routes = held_routes(service)
     if not routes and not service.guards:
         return None

@@ -1,0 +1,50 @@
+"""Every transaction settles guards, so that must read no more in a large cluster than in a small one."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+from orch_manager.store.guards import with_settled_guards
+from orch_manager.store.tables import State
+from orch_manager.store.transaction import PendingState
+from orch_proto.objects_pb2 import Service
+
+
+class _CountingState(PendingState):
+    searches = results = 0
+
+    def find(self, kind: Any, **keys: object) -> list[Any]:
+        found = super().find(kind, **keys)
+        self.searches += 1
+        self.results += len(found)
+        return found
+
+
+def _guarded(name: str) -> Service:
+    service = Service(id=name, spec={"annotations": {"name": name}})
+    route = service.spec.endpoint.routes.add(host=f"{name}.x.test", guard={"login": "auth.x.test/verify"})
+    service.guards[route.host].guard.CopyFrom(route.guard)
+    return service
+
+
+def _cost(old: Service | None, new: Service, others: int) -> tuple[int, int]:
+    state = _CountingState(State())
+    for service in (new, *(_guarded(f"s{number}") for number in range(others))):
+        state.set(Service, service.id, service)
+    with_settled_guards(state, {new.id: old}, {})
+    return state.searches, state.results
+
+
+def test_a_write_that_changes_no_route_searches_nothing() -> None:
+    """Whether or not the service has routes."""
+    assert _cost(None, Service(id="a"), 5) == _cost(_guarded("a"), _guarded("a"), 5) == (0, 0)
+
+
+def test_other_guards_in_the_domain_are_not_read() -> None:
+    """A service is created, joins a team, or is removed."""
+    service = _guarded("a")
+    moved, removed = deepcopy(service), deepcopy(service)
+    moved.team, removed.pending_delete = "shop", True
+    for old, new in ((None, service), (service, moved), (service, removed)):
+        assert _cost(old, new, 1) == _cost(old, new, 5)
