@@ -17,6 +17,9 @@ from google.protobuf.message import Message
 from orch_support.text import parse_boolean
 from orch_support.units import format_duration_ms, format_share, parse_duration_ms, parse_share
 
+#: The Booleans of stack files, in lower case.
+TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
+FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})
 _BEFORE_A_KEY: Final = re.compile(r"[\s,](?=[\w.-]+=)")
 
 

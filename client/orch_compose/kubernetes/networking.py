@@ -67,9 +67,11 @@ def add_ingress(out: Translation, spec: ServiceSpec, selector: Table) -> None:
         path = take(route, "path")
         port = take(route, "port")
         certificate = take(route, "certificate")
-        if host in out.guarded_hosts:
+        if guarded := out.guarded_hosts.get(host):
             route.Clear()
-            out.note(full_name, f"the route {host}{path} is left out: an Ingress would serve it without its guard")
+            out.note(
+                full_name, f"the route {host}{path} is left out: an Ingress would serve {guarded} without its guard"
+            )
             continue
         if take(route, "redirect"):
             out.note(full_name, f"the route {host}{path} is left out: an Ingress cannot redirect")

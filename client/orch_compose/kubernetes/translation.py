@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from orch_model.field_keys import with_key
+from orch_model.ingress.syntax import wildcard_of
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto.specs_pb2 import StackSpec
 
@@ -84,7 +85,9 @@ class Translation:
         self.namespace = dns_label(self.stack_name)
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace}}
         routes = (route for service in stack.services for route in service.endpoint.routes)
-        self.guarded_hosts = {route.host for route in routes if route.HasField("guard")}
+        guarded = [route.host for route in routes if route.HasField("guard")]
+        #: For each host or wildcard, a guarded host that it would serve.
+        self.guarded_hosts = {name: host for host in guarded for name in (host, wildcard_of(host))}
         #: By kind and name.
         self.objects: dict[tuple[str, str], Table] = {("Namespace", self.namespace): namespace}
         #: What could not be expressed, and what the user has to do first.

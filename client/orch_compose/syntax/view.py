@@ -8,12 +8,11 @@ from typing import Final, TypeVar
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
 from orch_compose.syntax.report import Cause, Report
+from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS
 from orch_support.text import did_you_mean
 from orch_support.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
 T = TypeVar("T")
-_TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
-_FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})
 _INTEGER = re.compile(r"[-+]?[0-9]+")
 
 
@@ -60,7 +59,8 @@ class MappingView:
         for item, _ in self.items(key):
             if isinstance(item, ScalarNode) and item.text.startswith(f"{name}="):
                 node = item
-        self.report.error(self.mark(key), self.where(key), f"{name} is not valid", why, value=node)
+        mark = self.mark(key) if node is None else node.mark
+        self.report.error(mark, self.where(key), f"{name} is not valid", why, value=node)
 
     def warn(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
         """Reports a warning about ``key``."""
@@ -191,8 +191,8 @@ class MappingView:
         if isinstance(node.value, bool):
             return node.value
         word = node.text.lower()
-        if word in _TRUE_WORDS or word in _FALSE_WORDS:
-            return word in _TRUE_WORDS
+        if word in TRUE_WORDS or word in FALSE_WORDS:
+            return word in TRUE_WORDS
         self.error(key, "expected true or false", f"got {describe(node)}")
         return None
 

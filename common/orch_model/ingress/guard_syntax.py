@@ -9,6 +9,7 @@ from typing import Final
 
 from orch_model.ingress.parsing import parse_host, parse_path
 from orch_model.ingress.syntax import is_valid_path, is_wildcard
+from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS
 from orch_proto.types_pb2 import Guard
 
 #: Narrower than `ipaddress`, which also reads masks, and zones with any characters.
@@ -38,7 +39,7 @@ def parse_range(text: str) -> str:
 
 def parse_public_path(text: str) -> str:
     """Returns a path that needs no guard. Raises ValueError if it is not valid."""
-    if text.lower() in ("true", "false"):
+    if text.lower() in TRUE_WORDS | FALSE_WORDS:
         raise ValueError("it lists the paths that need no guard, such as /hooks")
     path = parse_path(text)
     if not path:
@@ -52,6 +53,8 @@ def parse_login(text: str) -> str:
     Raises:
         ValueError: it is not valid.
     """
+    if text.lower() in TRUE_WORDS | FALSE_WORDS:
+        raise ValueError("it is not a switch: write an address such as auth.example.com/verify, or remove login")
     address, _, query = re.sub(r"(?i)^https?://", "", text.strip()).partition("?")
     name, _, path = address.partition("/")
     if not name or ":" in name or is_wildcard(parse_host(name)):

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, MutableSequence
 from typing import Final
 
-from orch_model.ingress.options import ROUTE_OPTIONS, ListOf, RouteOption, guard_words
+from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, ListOf, RouteOption, guard_words
 from orch_model.ingress.parsing import parse_address
 from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
@@ -31,6 +31,8 @@ def parse_routes(text: str) -> list[Route]:
     """
     words = split_words(text)
     _check_bare_words(text)
+    if words and "=" not in words[0]:
+        words[0] = f"host={words[0]}"  # even if an option has that name
     routes: list[Route] = []
     for key, value in keyed_values(words, "host", ("host", *ROUTE_OPTIONS)):
         if key == "host":
@@ -56,11 +58,13 @@ def hosts_with_another_guard(routes: Iterable[Route], text: str) -> list[str]:
 def _check_bare_words(text: str) -> None:
     """Refuses a word that would start another route by mistake, and so take the guard away from its host."""
     has_guard = any(word.partition("=")[0] in _GUARD_KEYS for word in split_words(text))
-    for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text):
+    for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text)[1:]:
         if word in ROUTE_OPTIONS:
             raise ValueError(f"{word} needs a value: write {word}={ROUTE_OPTIONS[word].syntax.metavar}")
         if not comma or "=" in word:
             continue
+        if word == "h2c":
+            raise ValueError("h2c has no key: write protocol=h2c")
         if has_guard:
             advice = "repeat the key for each value (allow=A,allow=B), and put only a space between routes"
             raise ValueError(f"{word!r} has no key: {advice}")
@@ -73,6 +77,8 @@ def _set_option(route: Route, option: RouteOption, text: str) -> None:
         raise ValueError(f"{option.name} is empty: give it a value, or remove it to open the host")
     if option.closes_host and not isinstance(option.syntax, ListOf) and option.texts(route):
         raise ValueError(f"{route.host} has {option.name} twice: remove one")
+    if option.syntax is SECRET and (":" in text or "/" in text):  # it may be a password, so it is not repeated
+        raise ValueError(f"{option.name} takes the name of {option.help}: see orch secret create --help")
     try:
         option.store(route, option.syntax.parse(text))
     except ValueError as error:

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from orch_model.ingress.guard_syntax import parse_login, parse_public_path, parse_range
 from orch_model.ingress.parsing import parse_host, parse_path
-from orch_model.x_orch_syntax import Choice, Switch, Syntax, Text, YamlMapping
+from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS, Choice, Switch, Syntax, Text, YamlMapping
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, ROUTE_PROTOCOL_UNSPECIFIED, Route
 from orch_support.units import MAX_UINT32, format_duration_ms, parse_duration_ms
 
@@ -32,8 +32,8 @@ class _MaxAge(Syntax):
     metavar = "true|false|DURATION"
 
     def parse(self, text: str) -> int | None:
-        if text.lower() in ("true", "false"):
-            return _YEAR_S if text.lower() == "true" else None
+        if text.isalpha() and text.lower() in TRUE_WORDS | FALSE_WORDS:  # 0 is a duration
+            return _YEAR_S if text.lower() in TRUE_WORDS else None
         try:
             seconds, rest = divmod(parse_duration_ms(text), 1000)
         except ValueError:

@@ -173,3 +173,9 @@ def test_a_guarded_host_gets_no_ingress() -> None:
     manifests = translate(load("services: {" + services + "}"))
     assert "Ingress" not in [item["kind"] for item in manifests.objects]
     assert sum("without its guard" in note for note in manifests.notes) == 2
+
+
+def test_the_wildcard_above_a_guarded_host_gets_no_ingress() -> None:
+    """It would serve that host to everyone."""
+    text = "services: {a: {image: a, x-orch: {routes: ['*.a.test', {host: admin.a.test, allow: '::1'}]}}}"
+    assert "Ingress" not in [item["kind"] for item in translate(load(text)).objects]

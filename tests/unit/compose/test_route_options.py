@@ -46,7 +46,9 @@ def test_file_line_plan_and_export_agree() -> None:
     assert load_isolated(export_stack(stack), stack).spec.services == stack.services
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("true", 31536000), ("false", None), ("0", 0), ("5m", 300)])
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("true", 31536000), ("false", None), ("off", None), ("0", 0), ("5m", 300)]
+)
 def test_hsts_is_a_switch_or_a_duration(text: str, seconds: int | None) -> None:
     """Zero is a header too."""
     stack = load("services: {web: {image: web, x-orch: {routes: [{host: a.test, hsts: " + text + "}]}}}").spec
@@ -82,6 +84,8 @@ def test_values_get_the_normal_form_that_managers_demand() -> None:
         ("login: 'auth:4180/v'", "without a port"),
         ("login: 'b.test/v?a;b'", "a query has"),
         ("login: /verify", "such as auth.example.com/verify"),
+        ("login: off", "remove login"),
+        ("login: b.test, public: yes", "lists the paths"),
         ("allow: '::1, ::2'", "as a list"),
         ("passwords: 'ann:example'", "passwords: expected the name of a secret"),
         ("passwords: ./users.txt", "{file: PATH}"),
@@ -109,6 +113,10 @@ def test_a_bad_value_is_refused_with_its_line(text: str, message: str) -> None:
         ("a.test,allow=", "is empty"),
         ("a.test,passwords= b.test", "is empty"),
         ("a.test,password", "did you mean"),
+        ("a.test,h2c", "protocol=h2c"),
+        ("a.test,login=true", "remove login"),
+        ("a.test,passwords=ann:example", "not valid; passwords takes the name of a secret"),
+        ("a.test passwords users", "passwords=SECRET"),
         ("a.test,sticky", "sticky=true"),
         ("a.test,allow=10.0.0.1,10.0.0.2", "repeat the key"),
         ("a.test,public=x,y,passwords=users", "repeat the key"),
@@ -122,6 +130,18 @@ def test_a_bad_label_is_refused_with_its_line(text: str, message: str) -> None:
     (problem,) = service_problems(f"deploy: {{labels: {{orch.routes: '{text}'}}}}")
     assert problem.startswith("a.yml:4")
     assert message in problem
+
+
+@pytest.mark.parametrize("labels", ["a: b\n    orch.routes: a.test,allow=x", "- a=b\n    - orch.routes=a.test,allow=x"])
+def test_an_error_has_the_line_of_its_label(labels: str) -> None:
+    """A service may have many."""
+    with pytest.raises(ComposeError, match=r"a\.yml:7:"):
+        load(f"services:\n web:\n  image: web\n  deploy:\n   labels:\n    {labels}")
+
+
+def test_a_host_may_have_the_name_of_an_option() -> None:
+    """These were valid in 0.1.0."""
+    assert parse_routes("login,port=80 host=public") == [Route(host="login", port=80), Route(host="public")]
 
 
 @pytest.mark.parametrize("label", ["orch.routes: 'a.test,allow=::1'", "orch.allow: x", "orch.routes.login: x"])
