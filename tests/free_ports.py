@@ -2,21 +2,36 @@
 
 from __future__ import annotations
 
-import os
 import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
 from itertools import count
 from pathlib import Path
 
-# Below the ephemeral range, with a separate block for each test process.
-_FIRST, _PER_PROCESS = 12_000, 2_000
-_worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-_next = count(_FIRST + _worker * _PER_PROCESS)
+#: Below the ephemeral range. Each test process has its own block.
+_BLOCKS = range(12_000, 32_000, 1_000)
+
+
+@cache
+def _own_ports() -> Iterator[int]:
+    """Returns the ports of a block that no other process has, even in another run of pytest.
+
+    A port looks unused until its program has started. The claim is an abstract socket, which ends with this process
+    and, like a port, belongs to a network namespace.
+    """
+    for first in _BLOCKS:
+        with socket.socket(socket.AF_UNIX) as claim, suppress(OSError):
+            claim.bind(f"\0orch-test-ports-{first}")
+            claim.detach()
+            return count(first)
+    raise RuntimeError(f"more than {len(_BLOCKS)} test processes need ports: run fewer at a time")
 
 
 def free_ports(number: int = 1) -> int:
     """Returns the first of a range of consecutive unused ports. No port is returned twice."""
     while True:
-        ports = [next(_next) for _ in range(number)]
+        ports = [next(_own_ports()) for _ in range(number)]
         try:
             for port in ports:
                 with socket.socket() as probe:

@@ -256,7 +256,7 @@ class Rig:
     async def worker(self) -> int:
         """Returns the PID of the process that accepts connections."""
         api = await RuntimeApi.connect(self.directory / "runtime.sock")
-        assert api is not None
+        assert api is not None, self.ingress.problem
         await api.do("prompt")
         info = await api.info()
         api.close()
