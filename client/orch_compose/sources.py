@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from orch_compose.check import check_file
 from orch_compose.extends import ExtendsResolver
-from orch_compose.merge import as_pairs, merge_files
+from orch_compose.merge import as_pairs, merge_files, warn_of_replaced_guards
 from orch_compose.paths import change_entries, each_item, each_named, rebase_project
 from orch_compose.project import ReadFile
 from orch_compose.syntax.budget import Budget
@@ -98,6 +98,7 @@ class SourceReader:
                 layers.append(included)
             layers.append(resolver.resolve(own, included))
         self._report.raise_if_problems()
+        warn_of_replaced_guards(layers, self._report)
         return merge_files(layers)
 
     def _included(self, root: MapNode, directory: str, variables: Mapping[str, str]) -> MapNode | None:

@@ -152,6 +152,16 @@ def test_a_guard_in_a_label_that_does_not_count_gives_a_warning(label: str) -> N
     assert "label orch.routes" in str(warning)
 
 
+def test_a_later_file_that_drops_a_guard_gives_a_warning() -> None:
+    """Routes are replaced as a whole. At the first deploy, the managers have no guard that they could miss."""
+    text = "services: {web: {image: web, x-orch: {routes: %s}}}"
+    closed = text % "[{host: a.test, allow: '::1'}]"
+    (warning,) = load(closed, text % "[{host: a.test, port: 81}]").warnings
+    assert str(warning).startswith("b.yml:1: services.web.x-orch.routes: these routes have no guard")
+    for later in (closed, text % "!override [a.test]", text % "[]", "services: {web: {image: other}}"):
+        assert not load(closed, later).warnings
+
+
 def test_passwords_are_read_as_editors_write_them() -> None:
     """Only the first colon ends the name."""
     assert parse_passwords("\ufeffann:a:b c\r\n\r\n# left\nbö:$1$#".encode()) == [b"ann:a:b c", "bö:$1$#".encode()]
