@@ -270,6 +270,22 @@ async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
 
 
 @simulated
+async def test_a_team_cannot_fill_the_proxy_with_ranges(world: World) -> None:
+    """All its stacks count. At the limit, it can still replace a list."""
+
+    async def deploy(stack: str, hosts: int, network: int) -> None:
+        ranges = ", ".join(f"10.{network}.{number}.0/25" for number in range(256))
+        routes = ", ".join(f"{{host: {stack}{number}.a.test, allow: [{ranges}]}}" for number in range(hosts))
+        await world.deploy(stack, user=SHOP, web=web(routes))
+
+    await world.allow("shop", "*.a.test")
+    for network in (1, 2):
+        await deploy("shop", defaults.TEAM_ALLOWED_RANGES // 256, network)
+    with pytest.raises(PermissionDenied, match="ranges in allow"):
+        await deploy("shop-more", 1, 1)
+
+
+@simulated
 async def test_ways_around_a_guard_are_named(world: World) -> None:
     """A published port, another host, a host below the wildcard, and a node that is cut off."""
     wildcard = "{host: '*.x.test', certificate: pem, allow: [10.0.0.0/8]}"

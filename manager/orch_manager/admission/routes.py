@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -46,8 +46,8 @@ class _Load(NamedTuple):
     #: Each is a host and a path.
     routes: set[tuple[str, str]]
     tasks: int
-    #: The hosts that have a guard, or will get one.
-    guarded: set[str]
+    #: The hosts that have a guard, or will get one, with the most ranges that it allows.
+    guarded: dict[str, int]
 
 
 def admit_routes(
@@ -129,20 +129,26 @@ def _check_totals(
     }
     # A pruned service counts, because it keeps its routes until the release has succeeded.
     before, after = _totals(stored.values()), _totals((stored | written).values())
-    limits = (defaults.TEAM_HOSTS, defaults.TEAM_ROUTES, defaults.TEAM_SERVERS)
-    for noun, had, has, limit in zip(("hosts", "routes", "routes times tasks"), before, after, limits, strict=True):
+    limits = {
+        "hosts": defaults.TEAM_HOSTS,
+        "routes": defaults.TEAM_ROUTES,
+        "routes times tasks": defaults.TEAM_SERVERS,
+        "ranges in allow": defaults.TEAM_ALLOWED_RANGES,
+    }
+    for (noun, limit), had, has in zip(limits.items(), before, after, strict=True):
         if has > max(limit, had):
             reason = f"team {request.team} may have {limit} {noun} in total, and would have {has}"
             raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA)
 
 
-def _totals(loads: Collection[_Load]) -> tuple[int, int, int]:
-    """Returns the numbers of hosts, of routes, and of servers in the proxy.
+def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
+    """Returns the numbers of hosts, of routes, of servers and of allowed ranges in the proxy.
 
     A wildcard's routes count again for each guarded host below it, which they serve once it loses its own.
     """
     below: dict[str, set[str]] = {}
-    for host in {host for load in loads for host in load.guarded}:
+    ranges = _largest(item for load in loads for item in load.guarded.items())
+    for host in ranges:
         below.setdefault(wildcard_of(host), set()).add(host)
     routes: set[tuple[str, str]] = set()
     servers = 0
@@ -150,7 +156,12 @@ def _totals(loads: Collection[_Load]) -> tuple[int, int, int]:
         own = load.routes | {(host, path) for name, path in load.routes for host in below.get(name, ())}
         routes |= own
         servers += len(own) * load.tasks
-    return len({host for host, _ in routes}), len(routes), servers
+    return len({host for host, _ in routes}), len(routes), servers, sum(ranges.values())
+
+
+def _largest(counts: Iterable[tuple[str, int]]) -> dict[str, int]:
+    """Returns the largest count of each host."""
+    return dict(sorted(counts))
 
 
 def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> _Load:
@@ -164,7 +175,10 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
         # In a deploy, another service may restart this one, renew its pod or take over its routes.
         may_keep = request.stack or needs_new_tasks(current.spec, spec)
         routes += held_routes(current) if may_keep else routes_among(current.entrances)
-    guarded = {route.host for route in routes if route.HasField("guard")}.union(current.guards if current else ())
+    guards = [(route.host, route.guard) for route in routes if route.HasField("guard")]
+    if current is not None:
+        guards += ((host, kept.guard) for host, kept in current.guards.items())
+    guarded = _largest((host, len(guard.allow)) for host, guard in guards)
     return _Load({(route.host, route.path) for route in routes}, tasks, guarded)
 
 
