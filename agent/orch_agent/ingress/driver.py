@@ -24,6 +24,7 @@ from orch_agent.ingress.maps import (
     DRAINING,
     EMPTY,
     HOLDING_MAP,
+    HOSTS_MAP,
     MAPS,
     ROUTES_MAP,
     STICKY_MAP,
@@ -219,7 +220,7 @@ class Driver:
             for backend in self._by_service.get(service.service_id, {}).values():
                 if backend.route and backend.route.host in service.guards:
                     await self._guard_route(backend, backend.route, service)
-        if not self.maps[ROUTES_MAP].is_saved:
+        if not (self.maps[ROUTES_MAP].is_saved and self.maps[HOSTS_MAP].is_saved):
             self.save()
             await self.api.info()  # fails if HAProxy has just restarted, perhaps from the previous files
 

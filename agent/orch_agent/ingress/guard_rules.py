@@ -27,6 +27,8 @@ _PATH_HEADERS: Final = "(.*-)?(original|rewrite|override|unencoded|request)-(url
 _FORGEABLE: Final = "|".join((*_IDENTITY_PREFIXES, _PATH_HEADERS)).replace("-", "[^a-z0-9]")
 #: No program reads this as another path: it has no escapes, semicolons, backslashes, or empty or dot segments.
 _PLAIN_PATH: Final = "^(/[.]?[-_~@A-Za-z0-9][-._~@:,=+A-Za-z0-9]*)*/?$"
+#: A server that does not read a stranger's body takes it for the next request. Nobody may get the answer to that.
+_CLOSE_AFTER_BODY: Final = "http-request set-header Connection close if { req.hdr_val(content-length) gt 0 }"
 _UNAVAILABLE: Final = f"return {DOWN}"
 
 #: The proxy asks a login service through the successor's socket, which only its own user can open.
@@ -37,8 +39,15 @@ acl has_source src -m found
   http-request {_UNAVAILABLE} if !has_source !{{ var(txn.is_question) -m found }}
   http-request allow if !has_source"""
 
-#: The frontend's last rules for requests. Those for an open host pass only the first.
-CHECK: Final = rf"""http-request allow if {{ {route_entry.lacks("guard")} }}
+#: The frontend's last rules for requests. Those for a service without guards pass only the first.
+CHECK: Final = rf"""acl is_open {route_entry.lacks("guard")}
+  http-request allow if is_open {{ {route_entry.lacks("service_guards")} }}
+  # A program believes these on all its hosts.
+  http-request del-header '^({_FORGEABLE})' -m reg \
+if !is_open || {{ {route_entry.field("service_guards")} -m str login }}
+  {_CLOSE_AFTER_BODY} is_open
+  http-request allow if is_open
+
   http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }}
   http-request set-var(txn.guard) {route_entry.field("guard")}
   http-request set-var(txn.parts) var(txn.guard),concat(/parts),{_LOOKUP}
@@ -46,7 +55,6 @@ CHECK: Final = rf"""http-request allow if {{ {route_entry.lacks("guard")} }}
   acl needs_address var(txn.parts),field(1,:) -m len 1:
   acl needs_password var(txn.parts),field(2,:) -m len 1:
   acl needs_login var(txn.parts),field(3,:) -m len 1:
-  http-request del-header '^({_FORGEABLE})' -m reg
   http-request del-header Connection if {{ req.fhdr(connection) -i -m sub remote }}
 
   # Browsers also send the password to public paths, whose tasks must not see it either.
@@ -60,7 +68,11 @@ if {{ var(req.given) -m found }}
 if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
   # A simple server would take an absolute URL for a path.
   http-request set-uri %[pathq] if {{ var(req.is_public) -m found }}
+  {_CLOSE_AFTER_BODY} {{ var(req.is_public) -m found }}
   http-request allow if {{ var(req.is_public) -m found }}
+  # A CDN would give the page to anybody.
+  http-request set-var(txn.is_private) bool(1) if from_proxy
+  http-response add-header Cache-Control private if {{ var(txn.is_private) -m found }}
 
   http-request set-var-fmt(req.address) %[var(txn.client),hex,length]/%[var(txn.client),hex] if needs_address
   http-request return status 403 {TEMPLATE} "this site is closed to your address, %[var(txn.client)]\n" \

@@ -34,6 +34,13 @@ def guard_id(service: ServiceEndpoints, host: str) -> str:
     return _hash(service.guards[host].SerializeToString(deterministic=True))
 
 
+def of_service(service: ServiceEndpoints) -> str:
+    """Returns the value of `RouteEntry.service_guards`."""
+    if any(guard.login for guard in service.guards.values()):
+        return "login"
+    return "guard" if service.guards else ""
+
+
 def owner_digest(owner: str) -> str:
     """Returns what stands for the owner of a service in the maps."""
     return _hash(owner.encode())

@@ -21,6 +21,8 @@ class RouteEntry(NamedTuple):
     owner: str = ""
     #: The ID of the host's guard.
     guard: str = ""
+    #: "login" if any host of the service has one, or else "guard" if any has a guard.
+    service_guards: str = ""
 
     @classmethod
     def parse(cls, text: str) -> RouteEntry:

@@ -43,7 +43,9 @@ class RouteTable:
             host = key.partition("/")[0]
             found[entry.backend] = RouteKey(entry.service_id, host, key[len(host) : -1])
             self._routes_of_host[host] += 1
-        await self._hosts.set_all(dict.fromkeys(self._routes_of_host, "on"))
+        self._reserved_hosts = self._hosts.entries.keys() - self._routes_of_host.keys()  # from an interrupted change
+        for host in self._routes_of_host:
+            await self._set_host(host)
         return found
 
     def can_serve(self, service: ServiceEndpoints, host: str) -> bool:
@@ -115,7 +117,9 @@ class RouteTable:
         old = self._entry(key)
         if old is not None and old.guard not in ("", guard_id):
             self._unused_guards.may_exist = True
-        entry = entry._replace(owner=guards.owner_digest(service.route_owner), guard=guard_id)
+        entry = entry._replace(
+            owner=guards.owner_digest(service.route_owner), guard=guard_id, service_guards=guards.of_service(service)
+        )
         await self._routes.set(_map_key(key), entry.text)
 
     async def _set_host(self, host: str) -> None:

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing, suppress
+
 import pytest
 
+from orch_agent.ingress.maps import HOSTS_MAP, MAPS, Map
+from orch_agent.ingress.route_table import RouteTable
 from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress
-from unit.agent.guard_rig import close_shop, http2, passwords
-from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, route, with_rig
+from polling import until
+from unit.agent.guard_rig import ANN, close_shop, http2, passwords
+from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
 
 OPEN = route("open.test")
 
@@ -41,3 +47,63 @@ async def test_an_open_host_of_the_same_service(rig: Rig) -> None:
     for target in ("https://open.test", "https://open.test/@a?b@c"):
         assert (await (await rig.connect("open.test")).ask(target)).status == 200, target
     assert (await http2(rig, "open.test"))[0] == 200
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_an_identity_through_an_open_host(rig: Rig) -> None:
+    """A program that believes a login service does so on all its hosts. Other programs keep those headers."""
+    for guard, expected in ((AssignedGuard(login="auth.test"), None), (passwords(), "root")):
+        await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: guard})
+        assert (await rig.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected
+
+
+async def _ignore_bodies(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Takes a body for the start of the next request, like Python's http.server if a handler does not read it."""
+    with closing(writer), suppress(OSError, EOFError):
+        while True:
+            words, _ = await read_head(reader)
+            writer.write(f"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nPage: {words[1]}\r\n\r\n".encode())
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_a_request_in_the_body_of_a_public_one(rig: Rig) -> None:
+    """The stranger's next request does not fetch its page."""
+    rig.programs["web"] = _ignore_bodies
+    await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords(public=["/hooks"])})
+    for host in (SHOP.host, OPEN.host):
+        client = await rig.connect(host)
+        await client.ask("/hooks", body=b"GET /admin HTTP/1.1\r\nRest: ")
+        assert (await client.ask("/hooks")).headers["page"] == "/hooks"
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_a_cache_in_front(rig: Rig) -> None:
+    """It may store only public pages."""
+    rig.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
+    await close_shop(rig, passwords("ann:example", public=["/hooks"]))
+    assert (await rig.ask("shop.test/", ANN)).headers["cache-control"] == "private"
+    assert "cache-control" not in (await rig.ask("shop.test/hooks", ANN)).headers
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_an_interrupted_first_deploy(rig: Rig) -> None:
+    """Neither a proxy that starts from its files nor the next agent leaves the guarded host to the wildcard."""
+    routes = route("*.shop.test"), route("admin.shop.test")
+    await rig.assign("web", routes[0], tasks=["web"])
+    async with rig.network_lock:
+        deploy = asyncio.create_task(rig.assign("web", *routes, guards={"admin.shop.test": passwords()}))
+        await until(lambda: "admin" in (rig.directory / HOSTS_MAP).read_text())
+        api = await rig.haproxy.connect()
+        assert api is not None
+        with closing(api):
+            await api.do("prompt")
+            maps = {name: Map(api, name) for name in MAPS}
+            for each in maps.values():
+                await each.read()
+            await RouteTable(maps).take_over()
+        assert (await rig.ask("admin.shop.test/")).status == 404
+    await deploy
