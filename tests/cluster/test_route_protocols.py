@@ -8,9 +8,9 @@ import socket
 import ssl
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from aiohttp.abc import ResolveResult
 
 from cluster.route_lab import HEALTH_CHECK, Lab, service
 from cluster.web_clients import TIMEOUT_S, Site
+from polling import until
 
 pytestmark = [pytest.mark.local_ca, pytest.mark.timeout(300)]
 APP = Path(__file__).with_name("protocol_app.py")
@@ -115,11 +116,31 @@ class EachNodeInTurn(aiohttp.ThreadedResolver):
         return [ResolveResult(hostname=host, host=address, port=port, family=family, proto=0, flags=0)]
 
 
+@asynccontextmanager
+async def session_through(sites: list[Site]) -> AsyncIterator[aiohttp.ClientSession]:
+    """Yields a session whose requests each enter at the next node."""
+    sockets: list[socket.socket] = []
+
+    def create_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+        sockets.append(socket.socket(*address[:3]))
+        return sockets[-1]
+
+    trust = ssl.create_default_context(cafile=sites[0].root)
+    connector = aiohttp.TCPConnector(
+        resolver=EachNodeInTurn(sites), ssl=trust, use_dns_cache=False, force_close=True, socket_factory=create_socket
+    )
+    async with aiohttp.ClientSession(connector=connector) as session:
+        yield session
+    # The session does not wait for the TLS connections that were already closing, and they must not outlive the loop.
+    for each in sockets:
+        with suppress(OSError):
+            each.shutdown(socket.SHUT_RDWR)
+    await until(lambda: all(each.fileno() < 0 for each in sockets))
+
+
 async def chat(sites: list[Site], transports: list[str], limit_s: float) -> str:
     """Connects a new Socket.IO client, and returns the task that answers its event, or an empty string."""
-    trust = ssl.create_default_context(cafile=sites[0].root)
-    connector = aiohttp.TCPConnector(resolver=EachNodeInTurn(sites), ssl=trust, use_dns_cache=False, force_close=True)
-    async with aiohttp.ClientSession(connector=connector) as session:
+    async with session_through(sites) as session:
         client = socketio.AsyncClient(http_session=session, reconnection=False, handle_sigint=False)
         try:
             async with asyncio.timeout(limit_s):  # a client that has failed waits for its open poll
