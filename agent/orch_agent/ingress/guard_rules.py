@@ -82,9 +82,12 @@ if needs_address !{{ var(txn.guard),concat(/allow/,req.address),{_LOOKUP} -m fou
   http-request lua.login if needs_login
   http-request {_UNAVAILABLE} if needs_login !{{ var(txn.admitted) -m found }}"""
 
-#: A request whose guard has changed while it was held starts again.
+#: If a request has got another guard while it was held, its client repeats it. Passing it on would fail open: if the
+#: successor's socket takes no connection, HAProxy tries a task instead.
 AFTER_HOLD: Final = f"""\
 http-request lua.compare_guard if {{ var(txn.hold) -m found }}
+  http-request redirect prefix https://%[req.fhdr(host)] code 307 \
+if {{ var(txn.has_new_guard) -m found }} !{{ var(txn.is_question) -m found }}
   http-request {_UNAVAILABLE} if {{ var(txn.hold) -m found }} !{{ var(txn.is_compared) -m found }}"""
 
 #: For a request that is not passed on, because the successor needs the password. A question already has its headers.

@@ -188,6 +188,7 @@ end)
 
 core.register_action("compare_guard", {"http-req"}, function(txn)
   local route = present_route(txn)
-  if route and guard_of(route) ~= guard_of(txn:get_var("txn.route")) then txn:set_var("txn.is_passed_on", true) end
+  local guard = route and guard_of(route)
+  if guard and guard ~= guard_of(txn:get_var("txn.route")) then txn:set_var("txn.has_new_guard", true) end
   txn:set_var("txn.is_compared", true)
 end)

@@ -173,7 +173,8 @@ async def test_held_requests(rig: Rig) -> None:
     await rig.assign("web", SHOP)
     held = await hold({}, ANN)
     await close_shop(rig, passwords("ann:example"))
-    assert [(await each).status for each in held] == [401, 200]
+    for response in await asyncio.gather(*held):
+        assert (response.status, response.headers["location"]) == (307, "https://shop.test/")
     await close_shop(rig, passwords("ann:example"), tasks=())
     held = await hold(ANN)
     await rig.assign("more", route("more.test"))
