@@ -29,15 +29,13 @@ from ipaddress import ip_network
 from pathlib import Path
 from statistics import median
 
-from cluster.route_lab import placed_on
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.memory import pss_bytes
 from bench.playground_setup import bench_playground, summary
 from cluster.pebble import self_signed
 from cluster.playground_driver import wait_for
-from cluster.route_lab import Lab, route_lab, service
+from cluster.route_lab import Lab, placed_on, route_lab, service
 from cluster.web_clients import Site, posting
 from orch_agent.ingress.config import SUCCESSOR
 from orch_agent.ingress.launcher import RUNTIME_SOCKET, SUCCESSOR_SOCKET

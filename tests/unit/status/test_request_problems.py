@@ -12,6 +12,7 @@ from orch_model.status.explanation import explain
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.problems import find_problems
 from orch_model.status.request_problems import link_starved_checks, request_problems
+from orch_model.status.service_wording import rolled_back
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, FailingRoute, Service, Stack
 from orch_proto.types_pb2 import TASK_FINDING_THROTTLED
@@ -124,3 +125,11 @@ def test_the_health_check_of_a_starved_service_is_the_same_story() -> None:
     others = link_starved_checks(snapshot, [health, update])
     (problem,) = request_problems(snapshot, others)
     assert ("CPU limit" in problem.cause, problem.caused_by, others[0].caused_by) == (True, "", problem.key)
+
+
+def test_a_sharer_is_not_blamed_for_the_rollback_of_its_pod() -> None:
+    snapshot = healthy()
+    sharer = snapshot.services["s"]
+    sharer.rolls_with_pod = True
+    sharer.spec.task.container.namespaces.network = "service:proxy"
+    assert rolled_back(snapshot, sharer, None).cause == "the new version of its pod with proxy failed"
