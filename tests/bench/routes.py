@@ -7,6 +7,7 @@ wake: from an idle service's first successful health check to the first response
 faults: the lost requests and the longest wait when a node is cut off, or when HAProxy is killed.
 cost: memory and requests per CPU-second with 200 domains. The baseline is a hand-configured HAProxy on the same node,
 which reaches the same task through the same port of the router. It runs with as many threads as orch's, and with one.
+A third baseline also removes and adds the same headers as a route.
 All figures include the kernel's work for the packets that HAProxy sends.
 guards: requests per CPU-second with each kind of guard, compared with an open route.
 """
@@ -37,7 +38,7 @@ from cluster.pebble import self_signed
 from cluster.playground_driver import wait_for
 from cluster.route_lab import Lab, placed_on, route_lab, service
 from cluster.web_clients import Site, posting
-from orch_agent.ingress.config import SUCCESSOR
+from orch_agent.ingress.config import FORGEABLE_HEADERS, SUCCESSOR
 from orch_agent.ingress.launcher import RUNTIME_SOCKET, SUCCESSOR_SOCKET
 from orch_agent.ingress.runtime_api import RuntimeApi
 
@@ -58,9 +59,17 @@ defaults
   timeout server 60s
   option forwardfor
 frontend web
+  {rules}
   bind :{port} ssl crt certificates alpn h2,http/1.1
   use_backend %[req.hdr(host),field(1,:),lower]
 """
+#: The least that a proxy needs in order to give programs the same headers as a route does.
+SAME_HEADERS = f"""\
+http-request del-header '^({FORGEABLE_HEADERS})$' -m reg
+  http-request add-header X-Real-IP %[src]
+  http-request add-header X-Forwarded-Proto https
+  http-request add-header X-Forwarded-Host %[req.fhdr(host)]
+  http-request add-header X-Forwarded-Port 443"""
 
 
 def certificate(lab: Lab, rounds: int) -> None:
@@ -134,7 +143,7 @@ async def task_address(directory: Path) -> str | None:
 
 
 @contextmanager
-def baseline(lab: Lab, port: int, threads: int) -> Iterator[Target]:
+def baseline(lab: Lab, port: int, threads: int, rules: str = "") -> Iterator[Target]:
     """Runs a hand-configured HAProxy next to orch's. It has the same user, because no other may reach the task."""
     folder, node = lab.playground.folder, lab.playground.node
     directory = node.run_dir / "ingress"
@@ -144,7 +153,9 @@ def baseline(lab: Lab, port: int, threads: int) -> Iterator[Target]:
         if not path.exists():
             self_signed(path, path.with_suffix(".pem.key"), f"DNS:{host}")
     task = wait_for(lambda: asyncio.run(task_address(directory)), "the task's address")
-    main = BASELINE.format(threads=threads, port=port, user_id=(directory / SUCCESSOR_SOCKET).stat().st_uid)
+    main = BASELINE.format(
+        threads=threads, rules=rules, port=port, user_id=(directory / SUCCESSOR_SOCKET).stat().st_uid
+    )
     (folder / "haproxy.cfg").write_text(main + "".join(f"backend {host}\n  server app {task}\n" for host in HOSTS))
     command = ["nsenter", f"--net={node.namespace_path}", "haproxy", "-db", "-f", "haproxy.cfg"]
     probe = ["curl", "-fskm5", "--noproxy", "*", "--connect-to", f"::{node.address}:{port}", f"https://{HOSTS[0]}/"]
@@ -191,9 +202,14 @@ def cost(lab: Lab, rounds: int) -> None:
     wait_for(lambda: all(Site(host, address, root).serial() for host in HOSTS), "all certificates", 120)
     own = [process.pid for process in lab.haproxies(1)]
     threads = len(threads_of(own[-1]))
-    with baseline(lab, 8443, threads) as other, baseline(lab, 8444, 1) as single:
+    with (
+        baseline(lab, 8443, threads) as other,
+        baseline(lab, 8444, 1) as single,
+        baseline(lab, 8445, threads, SAME_HEADERS) as careful,
+    ):
         plain = Target(own, f"{address}:443")
-        compare({f"baseline with {threads} threads": other, "baseline with one": single, "route": plain}, rounds)
+        baselines = {f"baseline with {threads} threads": other, "baseline with one": single}
+        compare(baselines | {"baseline with a route's headers": careful, "route": plain}, rounds)
         for name, size in (("PSS", pss_bytes), ("RSS", rss_bytes)):
             ours, theirs = sum(map(size, own)) / 2**20, size(other.pids[0]) / 2**20
             print(f"{name} after the load: {ours:.1f} MiB, baseline {theirs:.1f} MiB, ratio {ours / theirs:.2f}")

@@ -65,7 +65,7 @@ _FORWARDED: Final = "".join(
     f"{{ req.hdr(x-forwarded-for,-{hop}) -m found }} {{ ipv4(0.0.0.0),set-var(txn.client) -m found }}\n"
     for hop in range(1, _HOPS + 1)
 )
-#: These may follow any prefix. They share one search for it, which is the slow part of `_FORGEABLE_HEADERS`.
+#: These may follow any prefix. They share one search for it, which is the slow part of `FORGEABLE_HEADERS`.
 _FORGEABLE_ENDINGS: Final = (
     "forwarded.*",
     "(client|real|true|source|connecting|connection|original|originating|remote|user|socket)-?ip(v[46])?",
@@ -73,7 +73,7 @@ _FORGEABLE_ENDINGS: Final = (
 )
 #: Headers from which frameworks take the client's address, scheme or host. CGI turns "Proxy" into HTTP_PROXY.
 #: Many frameworks do not tell "-" from other punctuation.
-_FORGEABLE_HEADERS: Final = "|".join(
+FORGEABLE_HEADERS: Final = "|".join(
     pattern.replace("-", "[^a-z0-9]")
     for pattern in (
         f"(.*-)?({'|'.join(_FORGEABLE_ENDINGS)})",
@@ -91,7 +91,7 @@ _REMOVE_FORGEABLE: Final = "\n  ".join(
             f"http-request set-var(txn.cdn{number}) bool(1) if from_proxy {{ req.hdr({name}) -m found }}"
             for number, name in enumerate(_CDN_HEADERS)
         ),
-        f"http-request del-header '^({_FORGEABLE_HEADERS})$' -m reg",
+        f"http-request del-header '^({FORGEABLE_HEADERS})$' -m reg",
         *(
             f"http-request add-header {name} %[var(txn.client)] if {{ var(txn.cdn{number}) -m found }}"
             for number, name in enumerate(_CDN_HEADERS)
