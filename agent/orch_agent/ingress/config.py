@@ -10,15 +10,7 @@ from typing import Final
 from orch_agent.ingress import error_pages, front_rules, guard_rules, route_entry, sticky
 from orch_agent.ingress.desired import ServerKey, address_pattern
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
-from orch_agent.ingress.maps import (
-    DRAINING,
-    HOLDING_MAP,
-    HOSTS_MAP,
-    ROUTES_MAP,
-    SETTINGS_MAP,
-    STOPPED,
-    TRUSTED_MAP,
-)
+from orch_agent.ingress.maps import DRAINING, HOLDING_MAP, HOSTS_MAP, ROUTES_MAP, SETTINGS_MAP, STOPPED, TRUSTED_MAP
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.

@@ -20,17 +20,7 @@ from orch_agent.ingress import config, desired, sticky
 from orch_agent.ingress.certificate_list import CertificateList
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
-from orch_agent.ingress.maps import (
-    DRAINING,
-    EMPTY,
-    HOLDING_MAP,
-    HOSTS_MAP,
-    MAPS,
-    ROUTES_MAP,
-    STICKY_MAP,
-    STOPPED,
-    Map,
-)
+from orch_agent.ingress.maps import DRAINING, EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, ROUTES_MAP, STICKY_MAP, STOPPED, Map
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, FAILED_CALLS, TIME_COUNTERS, Sample
 from orch_agent.ingress.route_table import RouteTable

@@ -6,10 +6,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from orch_agent.ingress.error_pages import TEXT
-from orch_agent.ingress.maps import (
-    SETTINGS_MAP,
-    TRUSTED_MAP,
-)
+from orch_agent.ingress.maps import SETTINGS_MAP, TRUSTED_MAP
 from orch_network.limits import UPLINK_POOL
 
 #: The values in the map of trusted proxies: one that speaks HTTP, one that sends a PROXY header, and a network's tasks.

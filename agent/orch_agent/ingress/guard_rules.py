@@ -12,11 +12,7 @@ from typing import Final
 from orch_agent.ingress import route_entry
 from orch_agent.ingress.error_pages import DOWN, TEMPLATE, TEXT
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
-from orch_agent.ingress.maps import (
-    GUARDS_MAP,
-    HOSTS_MAP,
-    ROUTES_MAP,
-)
+from orch_agent.ingress.maps import GUARDS_MAP, HOSTS_MAP, ROUTES_MAP
 from orch_proto import defaults
 
 _LOOKUP: Final = f"map_beg({GUARDS_MAP})"

@@ -27,9 +27,7 @@ from orch_agent.ingress.launcher import (
     SOCKET_VARIABLES,
     bind_port,
 )
-from orch_agent.ingress.maps import (
-    MAPS,
-)
+from orch_agent.ingress.maps import MAPS
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_network.host.port_reservations import find_port_owner, is_listened_on
 from orch_proto import defaults

@@ -21,10 +21,7 @@ from orch_agent.ingress import config, desired, front_rules
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.driver import Driver, RouteNetwork
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
-from orch_agent.ingress.maps import (
-    SETTINGS_MAP,
-    TRUSTED_MAP,
-)
+from orch_agent.ingress.maps import SETTINGS_MAP, TRUSTED_MAP
 from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
 from orch_model.ingress.listing import routes_digest

@@ -13,9 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_agent.ingress.desired import ServerKey
-from orch_agent.ingress.maps import (
-    STICKY_MAP,
-)
+from orch_agent.ingress.maps import STICKY_MAP
 
 _IS_STICKY: Final = "{ var(txn.sticky) -m found }"
 #: With SameSite=Lax, a POST from another site, as at the end of a login, would move the client to another task.
