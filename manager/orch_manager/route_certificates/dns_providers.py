@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import socket
-import sys
 from typing import Any, Final
 
 import dns.exception
@@ -20,6 +20,7 @@ from lexicon.exceptions import AuthenticationError, ProviderNotAvailableError
 from orch_manager.children import network_reason
 from orch_manager.route_certificates.dns_lookups import NOT_IN_DNS, StepError, apex_of, serve_step
 from orch_manager.route_certificates.orders import DnsAction, DnsResult, DnsStep
+from orch_support.interpreter import PYTHON_MODULE
 
 #: One guesses the provider and runs programs for that. The other edits a file on whichever manager leads.
 _EXCLUDED: Final = ("auto", "localzone")
@@ -78,7 +79,7 @@ def _provider(step: DnsStep) -> client.Client:
     except ProviderNotAvailableError as error:
         if "extra dependencies" not in str(error):
             raise StepError(f"dns-lexicon has no provider named {step.provider}") from error
-        command = f"{sys.executable} -m pip install 'dns-lexicon[{step.provider}]'"
+        command = shlex.join([*PYTHON_MODULE, "pip", "install", f"dns-lexicon[{step.provider}]"])
         raise StepError(f"the provider {step.provider} needs more packages; on every manager, run {command}") from error
     apex_of(step.zone)  # the library would settle for a top-level domain
     parser = argparse.ArgumentParser()
