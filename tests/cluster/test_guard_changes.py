@@ -49,7 +49,7 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         assert statuses("first") == {200}
         deploy("second", passwords="users")
         assert (statuses("first"), statuses("second")) == ({401}, {200})
-        assert "keeps its present guard" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
+        assert "keeps its latest guard" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
         assert (statuses("first"), statuses("second")) == ({401}, {200})
         assert {task.id for task in playground.running()} == tasks
 

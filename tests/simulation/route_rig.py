@@ -59,7 +59,8 @@ class World:
 
     @staticmethod
     def request(stack: str = "shop", *, key: str = "", top: str = "", **services: str) -> control.ApplyStackRequest:
-        top = "secrets: {pem: {file: pem}}" if key else top
+        if key and not top:
+            top = "secrets: {pem: {file: pem}}"
         text = f"{top}\nservices: {{{', '.join(f'{name}: {body}' for name, body in services.items())}}}"
         return control.ApplyStackRequest(spec=load(text, stack=stack, files={"pem": key}).spec, prune=True)
 

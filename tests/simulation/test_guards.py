@@ -12,6 +12,7 @@ from orch_manager.store.guards import holders, settle_guards
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.guards import assigned_guards, assigned_routes
 from orch_model.ingress.syntax import route_name
+from orch_model.labels import is_listed
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import HostGuard, Secret, Service
@@ -101,12 +102,12 @@ async def test_no_rollback_changes_who_enters(world: World) -> None:
     await world.settle()
     assert world.tasks() == tasks
     for version, image in ((0, "web:0"), (2, "web:1")):
-        assert said(await world.roll_back_stack(to=version)).startswith("a.test keeps its present guard")
+        assert said(await world.roll_back_stack(to=version)).startswith("a.test keeps its latest guard")
         await world.settle()
         assert (passwords(world), world.spec().task.container.image) == ("ann:two", image)
     await world.deploy(key="ann:three", web=web(CLOSED, image="web:2"), api=API)
     await world.settle()
-    assert "keeps its present guard" in said(await world.roll_back())
+    assert "keeps its latest guard" in said(await world.roll_back())
     await world.update(world.spec())
     await world.settle()
     assert passwords(world) == "ann:three"
@@ -441,3 +442,36 @@ async def test_a_guard_that_had_ended_returns_with_the_newest_passwords(world: W
         await world.roll_back_stack(to=1)
         await world.settle()
         assert passwords(world) == "ann:two"
+
+
+@simulated
+async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: World) -> None:
+    """Its secret was renamed, and it had got `allow`. A host that returns gets it even from an open version."""
+    await world.deploy(web=web("a.test"))
+    await world.settle()
+    await world.deploy(key="ann:one", web=web(CLOSED))
+    await world.settle()
+    narrowed = web("{host: a.test, passwords: new, allow: [10.0.0.0/8]}")
+    await world.deploy(key="ann:two", top="secrets: {new: {file: pem}}", web=narrowed)
+    await world.settle()
+    for route, version in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
+        await world.deploy(web=web(route, image="web:2"))
+        await world.settle()
+        assert "a.test keeps its latest guard" in said(await world.roll_back_stack(to=version))
+        await world.settle()
+        assert (passwords(world), in_force(world).guard.allow) == ("ann:two", ["10.0.0.0/8"])
+        assert is_listed(world.cluster.store.find(Secret, name="shop_new")[0])
+
+
+@simulated
+async def test_an_external_secret_does_not_return_either(world: World) -> None:
+    """The older secret still exists."""
+    for name in ("one", "two"):
+        secret = control.Spec(secret={"annotations": {"name": name}, "data": f"ann:{name}".encode()})
+        await world.call("Create", control.CreateRequest(spec=secret))
+        await world.deploy(top=f"secrets: {{pem: {{external: true, name: {name}}}}}", web=web(CLOSED))
+        await world.settle()
+    await world.deploy(web=web("a.test", image="web:2"))
+    await world.settle()
+    await world.roll_back_stack(to=1)
+    assert passwords(world) == "ann:two"

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from copy import deepcopy
 from typing import Final, NamedTuple
 
+from orch_manager.releases.kept_guards import guards_of_returning_paths
 from orch_manager.state.queries import name_of
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.guards import (
@@ -32,7 +33,7 @@ from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto import defaults
-from orch_proto.objects_pb2 import NODE_STATE_READY, HostGuard, Secret, Service, Stack
+from orch_proto.objects_pb2 import NODE_STATE_READY, HostGuard, Secret, Service
 from orch_proto.types_pb2 import Guard, Route
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import UserRole
@@ -73,7 +74,7 @@ def admit_guards(
     declared |= dict(_renewed_guards(reader, after, declaring, declared))
     edited = {item.id: item for item in written if isinstance(item, Service)}
     if not declarers:
-        declared.update(_guards_of_returning_paths(reader, after, edited.values()))
+        declared.update(guards_of_returning_paths(reader, after, edited.values()))
     originals = {service_id: reader.get(Service, service_id) for service_id in edited}
     for service in with_settled_guards(after, originals, declared):
         after.set(Service, service.id, service)
@@ -170,27 +171,6 @@ def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[st
 def _covering_routes(reader: StoreReader, wildcard: str) -> int:
     paths = {route.path for each in holders(reader, wildcard) for route in held_routes(each) if route.host == wildcard}
     return len(paths) * len(guarded_below(reader, wildcard)) if paths else 0
-
-
-def _guards_of_returning_paths(
-    before: StoreReader, after: StoreReader, restored: Iterable[Service]
-) -> Iterator[tuple[str, HostGuard]]:
-    """Yields the last guard of each host that a rollback brings back without the route that declared it."""
-    for service in restored:
-        stack = before.get(Stack, service.stack_id) or Stack()
-        for host in held_hosts(service):
-            if holders(before, host) or present_guard(before, host, [service]):
-                continue
-            if any(host in declaring_routes(each) for each in holders(after, host)):
-                continue
-            routes = (route for old in stack.history for spec in old.spec.services for route in spec.endpoint.routes)
-            last = next((route for route in routes if route.host == host and not route.path), Route())
-            if last.HasField("guard"):
-                bound = bound_guard(after, service, last.guard)
-                secret = after.get(Secret, last.guard.passwords_id)
-                if secret and service.team not in ("", secret.team):  # the stack has joined a team since
-                    bound.guard.passwords_id = ""
-                yield host, bound
 
 
 def _lost_parts(old: Guard, new: Guard) -> str:

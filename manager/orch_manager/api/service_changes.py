@@ -113,7 +113,7 @@ def write_spec(
 
 def _keep_guards(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
     earlier = copy_spec(restored)
-    keep_guards(transaction, [service], [restored])
+    keep_guards(transaction, service, [restored])
     return kept_guard_warnings([earlier], [restored])
 
 

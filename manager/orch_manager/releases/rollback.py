@@ -90,7 +90,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     edited.spec.CopyFrom(service.previous.spec)
     edited.spec.mode.CopyFrom(service.spec.mode)
     edited.spec_version = service.previous.spec_version
-    keep_guards(reader, [service], [edited.spec])
+    keep_guards(reader, service, [edited.spec])
     if lost := fit_restored_routes(reader, service, edited.spec):
         message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
     if lost := _drop_taken_ports(reader, service, edited.spec):

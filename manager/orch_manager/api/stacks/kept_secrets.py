@@ -10,7 +10,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Secret, Service, Stack, StackVersion
-from orch_proto.types_pb2 import SecretReference, SecretVariable
+from orch_proto.types_pb2 import Guard, SecretReference, SecretVariable
 
 _Use = SecretReference | SecretVariable
 
@@ -28,11 +28,13 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
         if route.certificate_id and not service.pending_delete
     }
     specs = version.spec.services
-    _renew_passwords(reader, stack_id, version)
     if keep_secrets:
         for named in route_secrets(route for spec in specs for route in spec.endpoint.routes):
             named.refer_to(named.name, _named(reader, named.name).id)
-    kept.update(route.guard.passwords for route in keep_guards(reader, reader.find(Service, stack_id=stack_id), specs))
+    stack = reader.get(Stack, stack_id) or Stack()
+    for route in keep_guards(reader, stack, specs):
+        _declare_secret(stack, version, route.guard)
+        kept.add(route.guard.passwords)
     for route in (route for spec in specs for route in spec.endpoint.routes):
         if route.certificate_id and (present := certified.get(route.host)):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
@@ -53,16 +55,16 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
     return version
 
 
-def _renew_passwords(reader: StoreReader, stack_id: str, version: StackVersion) -> None:
-    """Gives a version's guards the newest content of their secrets. That matters for a guard that has ended since."""
-    stack = reader.get(Stack, stack_id) or Stack()
-    for route in (route for spec in version.spec.services for route in spec.endpoint.routes):
-        name = route.guard.passwords
-        if name not in version.secret_ids:
-            continue
-        ids = (each.secret_ids.get(name, "") for each in (stack.current, *stack.history))
-        if newest := next((secret_id for secret_id in ids if reader.get(Secret, secret_id)), ""):
-            route.guard.passwords_id = version.secret_ids[name] = newest
+def _declare_secret(stack: Stack, version: StackVersion, guard: Guard) -> None:
+    """Adds a guard's secret to a version as the stack declared it. The stored one may have been pruned since."""
+    name = guard.passwords
+    for source in (stack.current, *stack.history):
+        if source.secret_ids.get(name) == guard.passwords_id:
+            if name not in version.secret_ids:
+                version.spec.secrets.extend(each for each in source.spec.secrets if each.annotations.name == name)
+                version.spec.secrets.sort(key=lambda each: each.annotations.name)
+            version.secret_ids[name] = guard.passwords_id
+            return
 
 
 def older_secret_warnings(reader: StoreReader, stack_id: str, version: StackVersion) -> list[str]:
