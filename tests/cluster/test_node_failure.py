@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 import pytest
@@ -46,7 +47,10 @@ def _cut_off_and_back(healthy_cluster: Playground) -> None:
     name = healthy_cluster.node_layout(WORKER).hostname
     healthy_cluster.partition(name)
     wait_for(lambda: states(healthy_cluster)[name].state == objects_pb2.NODE_STATE_DOWN, "the worker to be DOWN", 40)
-    assert states(healthy_cluster)[name].message == "no heartbeat for 6 s"
+    # A node that is cut off before its first heartbeat at the new period still has its earlier, longer deadline.
+    silence = re.fullmatch(r"no heartbeat for (\d+) s", states(healthy_cluster)[name].message)
+    assert silence
+    assert int(silence[1]) >= 6
     shown = healthy_cluster.orch("stack", "ps", "cut", "--no-trunc", node=healthy_cluster.leader()).stdout
     assert "node down, last seen running; waiting up to" in shown
     healthy_cluster.wait_running("cut_moved", 2)

@@ -63,6 +63,18 @@ def test_heartbeats_are_capped_and_arrive_together(count: int, period_ms: int) -
     assert len({round(each, 2) for each in times}) <= 62 * 5
 
 
+@pytest.mark.parametrize(("has_beaten", "silence_s"), [(True, 6), (False, 13)])
+def test_a_shorter_period_counts_from_the_next_heartbeat(*, has_beaten: bool, silence_s: int) -> None:
+    """Until then, a node keeps its deadline."""
+    liveness = Liveness(IdSource())
+    liveness.record_heartbeat("node", 0.0)
+    liveness.set_period(2000)
+    record = liveness.record_heartbeat if has_beaten else liveness.record_message
+    record("node", 2.0)
+    due_s = liveness.check_at_s
+    assert (liveness.overdue(due_s), liveness.silence_s("node", due_s)) == (["node"], silence_s)
+
+
 def test_a_shorter_period_makes_no_node_miss_its_deadline() -> None:
     """A node that reports a status just after most others have gone still waits for the period that it was told."""
     liveness, agents = attached(1_500)
