@@ -11,12 +11,9 @@ from collections.abc import Callable
 from orch_compose.attributes.service import SERVICE
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Merge, Shape, Table, find, supported
-from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, is_null
-from orch_compose.syntax.report import Report
+from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
 from orch_compose.syntax.short_forms import parse_ports, split_extra_host
-from orch_compose.syntax.view import MappingView
 from orch_compose.syntax.yaml_reader import OVERRIDE, RESET
-from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.services.container_settings import SECRETS_DIRECTORY
 from orch_model.volumes.short_syntax import parse_volume
 
@@ -30,29 +27,6 @@ def merge_files(roots: list[MapNode]) -> MapNode:
     for root in roots[1:]:
         merged = _merge_table(merged, root, TOP)
     return merged
-
-
-def warn_of_replaced_guards(roots: list[MapNode], report: Report) -> None:
-    """Warns where a later file replaces a service's guarded routes with open ones, unless it says ``!override``."""
-    guarded: dict[str, Mark | None] = {}
-    for root in roots:
-        for name, service in MappingView(root, "", report).named("services"):
-            settings = service.view("x-orch")
-            if (node := settings.get("routes")) is None:
-                continue
-            routes = _items(node)
-            earlier = guarded.get(name)
-            guarded[name] = next((route.mark for route in routes if _has_guard(route)), None)
-            if earlier and routes and not guarded[name] and not node.tag:
-                advice = "repeat the guard here, or write `routes: !override` to leave them open"
-                settings.warn(
-                    "routes", "these routes have no guard", f"they replace a guarded one at {earlier}", advice
-                )
-
-
-def _has_guard(route: Node) -> bool:
-    keys = route.entries if isinstance(route, MapNode) else {}
-    return any(option.closes_host and name in keys for name, option in ROUTE_OPTIONS.items())
 
 
 def merge_service(base: MapNode, later: MapNode) -> MapNode:

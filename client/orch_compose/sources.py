@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 
 from orch_compose.check import check_file
 from orch_compose.extends import ExtendsResolver
-from orch_compose.merge import as_pairs, merge_files, warn_of_replaced_guards
+from orch_compose.merge import as_pairs, merge_files
 from orch_compose.paths import change_entries, each_item, each_named, rebase_project
 from orch_compose.project import ReadFile
+from orch_compose.replaced_guards import merge_with_warnings
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.dotenv import EnvFileError, parse_either_dialect
 from orch_compose.syntax.encoding import decode, valid_text
@@ -98,8 +99,7 @@ class SourceReader:
                 layers.append(included)
             layers.append(resolver.resolve(own, included))
         self._report.raise_if_problems()
-        warn_of_replaced_guards(layers, self._report)
-        return merge_files(layers)
+        return merge_with_warnings(layers, self._report)
 
     def _included(self, root: MapNode, directory: str, variables: Mapping[str, str]) -> MapNode | None:
         """Returns the definitions of all projects that ``root`` includes, or None if it includes none."""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from orch_compose.project import KEPT_DATA, Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
+from orch_model.bounds.check import violations
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.ingress.parsing import parse_address, tcp_ports, tcp_targets
 from orch_model.ingress.passwords import parse_passwords
@@ -62,7 +63,21 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
             option.store(route, option.syntax.read(view, name))
     if route.guard.passwords:
         _check_passwords(view, project)
+    if len(view.report.problems) == errors:  # otherwise, its lists may lack items
+        _check_limits(view, route)
     return route if len(view.report.problems) == errors else None
+
+
+def _check_limits(view: MappingView, route: Route) -> None:
+    for violation in violations(route):
+        key, _, index = violation.key.removesuffix("]").partition("[")
+        if index:
+            node, path = list(view.items(key))[int(index)]
+            view.report.error(node.mark, path, f"it {violation.reason}", value=node)
+        elif view.has(key):
+            view.error(key, f"it {violation.reason}")
+        else:
+            view.error("host", f"its {key} {violation.reason}")
 
 
 def _is_empty(view: MappingView, key: str) -> bool:
@@ -97,10 +112,11 @@ def _check_passwords(view: MappingView, project: Project) -> None:
 
 def complete_label_routes(service: MappingView, routes: Sequence[Route], project: Project) -> None:
     """Checks the routes from a label, and gives them the only port in ``expose``, which the managers do not see."""
-    if service.view("x-orch").has("routes"):
+    label = service.view("deploy").pair("labels", SETTINGS["routes"].label)
+    if label is None or service.view("x-orch").has("routes"):
         return
     for route in routes:
-        project.route_marks[route_name(route)] = service.view("deploy").mark("labels")
+        project.route_marks[route_name(route)] = label.mark
     for problem in filter(None, map(invalid_route_reason, routes)):
         service.view("deploy").pair_error("labels", SETTINGS["routes"].label, problem)
     exposed = tcp_ports(service.strings("expose"))

@@ -24,6 +24,7 @@ from orch_model.builds.spec import Build
 from orch_model.images.references import image_reference_problem
 from orch_model.ingress.rules import mismatches
 from orch_model.labels import IMAGE_LABEL
+from orch_model.x_orch_settings import SETTINGS
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
@@ -96,6 +97,10 @@ def read_service(
 def _report(view: MappingView, violation: Violation) -> None:
     """Reports a value that the managers would refuse, at the innermost key that the file has."""
     key = violation.key
+    if key.startswith("x-orch.routes") and not view.view("x-orch").has("routes"):
+        why = f"{key.removeprefix('x-orch.')} {violation.reason}"
+        view.view("deploy").pair_error("labels", SETTINGS["routes"].label, why)
+        return
     if view.has(_LEGACY_KEYS.get(key, "")):
         key = _LEGACY_KEYS[key]
     first, *rest = key.partition("[")[0].split(".")

@@ -53,12 +53,17 @@ class MappingView:
         node = self.node.entries.get(key)
         self.report.error(self.mark(key), self.where(key), what, why, hint, cause=cause, value=node)
 
-    def pair_error(self, key: str, name: str, why: str) -> None:
-        """Reports that the entry ``name`` of the `pairs` at ``key`` is not valid."""
+    def pair(self, key: str, name: str) -> Node | None:
+        """Returns the entry ``name`` of the `pairs` at ``key``: its value in a mapping, or its item in a list."""
         node = self.view(key).get(name)
         for item, _ in self.items(key):
             if isinstance(item, ScalarNode) and item.text.startswith(f"{name}="):
                 node = item
+        return node
+
+    def pair_error(self, key: str, name: str, why: str) -> None:
+        """Reports that the entry ``name`` of the `pairs` at ``key`` is not valid."""
+        node = self.pair(key, name)
         mark = self.mark(key) if node is None else node.mark
         self.report.error(mark, self.where(key), f"{name} is not valid", why, value=node)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from orch_model.ingress.syntax import route_name
+from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import Guard, Route
 
 
@@ -37,3 +39,9 @@ def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:
             yield RouteSecret(route, "certificate")
         if route.guard.passwords or route.guard.passwords_id:
             yield RouteSecret(route.guard, "passwords")
+
+
+def route_with_secret(stack: StackSpec, secret: str) -> str:
+    """Returns the name of a stack's first route that names a secret, or an empty string."""
+    routes = (route for service in stack.services for route in service.endpoint.routes)
+    return next((route_name(route) for route in routes for use in route_secrets([route]) if use.name == secret), "")

@@ -104,7 +104,7 @@ class Allowance:
             f"it exceeds what team {self._team.name} may use: {why}",
             advice,
             denial=everything[0].denial,
-            route=everything[0].route,
+            route=next((excess.route for excess in everything if excess.route), ""),
         )
 
     def _name(self, spec: Any) -> Iterator[Excess]:
@@ -154,9 +154,9 @@ class Allowance:
         for name in (partner_of(spec.task), *(item.service for item in spec.depends_on)):
             if name and name not in self._new_services and not self._has_name(Service, name):
                 yield Excess(f"service {name}")
-        for use in route_secrets(spec.endpoint.routes):
-            yield from self._content(Secret, use.id)
         for route in spec.endpoint.routes:
+            for use in route_secrets([route]):
+                yield from (excess._replace(route=route_name(route)) for excess in self._content(Secret, use.id))
             if not allows_host(self._team, route.host):
                 yield Excess(f"the host {route.host}", "--domain", route.host, route=route_name(route))
         yield from self._ports(spec.endpoint.ports)

@@ -165,11 +165,18 @@ def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[st
                 f"the routes of {wildcard} times the guarded hosts below it would be {count}, "
                 f"and the limit is {defaults.COVERING_ROUTES}"
             )
-            raise FailedPrecondition(what, why, "use another domain for further hosts, or fewer paths")
+            added = guarded_below(after, wildcard) - guarded_below(before, wildcard)
+            added |= {wildcard + path for path in _paths(after, wildcard) - _paths(before, wildcard)}
+            advice = "use another domain for further hosts, or fewer paths"
+            raise FailedPrecondition(what, why, advice, route=max(added))
+
+
+def _paths(reader: StoreReader, host: str) -> set[str]:
+    return {route.path for each in holders(reader, host) for route in held_routes(each) if route.host == host}
 
 
 def _covering_routes(reader: StoreReader, wildcard: str) -> int:
-    paths = {route.path for each in holders(reader, wildcard) for route in held_routes(each) if route.host == wildcard}
+    paths = _paths(reader, wildcard)
     return len(paths) * len(guarded_below(reader, wildcard)) if paths else 0
 
 

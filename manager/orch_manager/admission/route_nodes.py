@@ -50,9 +50,10 @@ def check_route_nodes(
         FailedPrecondition: routes and a service would need the same port, or no node can serve routes.
     """
     had = {route_name(route) for _, item in writes if item for route in item.spec.endpoint.routes}
-    adds_route = any(route_name(route) not in had for spec, _ in writes for route in spec.endpoint.routes)
+    names = (route_name(route) for spec, _ in writes for route in spec.endpoint.routes)
+    new_route = next((name for name in names if name not in had), "")
     taken = (spec.endpoint.ports if is_starting(spec, old) else new_ports(spec, old) for spec, old in writes)
-    if not adds_route and not any(is_route_port(port) for ports in taken for port in ports):
+    if not new_route and not any(is_route_port(port) for ports in taken for port in ports):
         return []
     specs = {spec.annotations.name: spec for spec, _ in writes}
     stored = {item.spec.annotations.name: item for item in reader.all(Service) if not item.pending_delete}
@@ -64,19 +65,19 @@ def check_route_nodes(
         return []
     nodes = ingress_nodes(reader)
     # A new route can conflict with any service. Without one, only the request's own ports are new.
-    suspects = after if adds_route else specs.values()
+    suspects = after if new_route else specs.values()
     for spec in suspects:
         name = spec.annotations.name
         for port in (port.published_port for port in spec.endpoint.ports if _blocks_proxy(spec, port, nodes)):
-            if not adds_route:
+            if not new_route:
                 reason = f"{mention(spec)}: port {port}/tcp serves the cluster's routes"
                 raise FailedPrecondition(what, reason, "publish another port, or use a service with a route")
             is_named = name in specs or current_call().caller.may_see(stored[name].team)
             reason = f"routes need port {port}/tcp, which {mention(spec) if is_named else 'another stack'} publishes"
             raise FailedPrecondition(
-                what, reason, "remove that port or its owner, in this deploy (--prune) or before it"
+                what, reason, "remove that port or its owner, in this deploy (--prune) or before it", route=new_route
             )
-    return _node_warnings(nodes, what) if adds_route else []
+    return _node_warnings(nodes, new_route, what) if new_route else []
 
 
 def old_node_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[str]:
@@ -97,15 +98,19 @@ def _blocks_proxy(spec: ServiceSpec, port: PortConfig, nodes: Iterable[Node]) ->
     return port.mode != PUBLISH_MODE_HOST or not all(first_violated(constraints, node) for node in nodes)
 
 
-def _node_warnings(nodes: Sequence[Node], what: str) -> list[str]:
+def _node_warnings(nodes: Sequence[Node], route: str, what: str) -> list[str]:
     if not nodes:
         advice = "label a node, or change it: orch cluster update --ingress-constraint"
-        raise FailedPrecondition(what, "no node can serve routes, because none meets the ingress constraint", advice)
+        raise FailedPrecondition(
+            what, "no node can serve routes, because none meets the ingress constraint", advice, route=route
+        )
     down = down_nodes(nodes)
     asked = [node.description for node in nodes if node.id not in down]
     problems = [f"{node.hostname} cannot serve routes: {node.route_problem}" for node in asked if node.route_problem]
     if problems and len(problems) == len(asked):
-        raise FailedPrecondition(what, problems[0] + ("; nor can any other node" if len(problems) > 1 else ""))
+        raise FailedPrecondition(
+            what, problems[0] + ("; nor can any other node" if len(problems) > 1 else ""), route=route
+        )
     if len(problems) > 3:
         return [*problems[:3], f"{len(problems) - 3} more nodes cannot serve routes: see orch status"]
     return problems
@@ -118,7 +123,8 @@ async def check_proxy_ports(
 
     A worker also reports such a program in its description, so `check_route_nodes` warns about it.
     """
-    if not any(spec.endpoint.routes for spec in specs) or has_routes(reader):
+    first = next((route_name(route) for spec in specs for route in spec.endpoint.routes), "")
+    if not first or has_routes(reader):
         return
     serving = {node.id for node in ingress_nodes(reader)}
     ports = [PortConfig(published_port=port, protocol=PORT_PROTOCOL_TCP) for port in ROUTE_PORTS]
@@ -128,4 +134,6 @@ async def check_proxy_ports(
         if is_blocked(answers, number, needed_on=nodes):
             holders = describe_programs(answers, number)
             advice = "stop that program, or leave its node out: orch cluster update --ingress-constraint"
-            raise FailedPrecondition(what, f"routes need port {port}/tcp, which is taken by {holders}", advice)
+            raise FailedPrecondition(
+                what, f"routes need port {port}/tcp, which is taken by {holders}", advice, route=first
+            )

@@ -135,10 +135,27 @@ def _check_totals(
         "routes times tasks": defaults.TEAM_SERVERS,
         "ranges in allow": defaults.TEAM_ALLOWED_RANGES,
     }
-    for (noun, limit), had, has in zip(limits.items(), before, after, strict=True):
+    causes = _last_additions(stored.values(), [route for spec, _ in writes for route in spec.endpoint.routes])
+    for (noun, limit), had, has, route in zip(limits.items(), before, after, causes, strict=True):
         if has > max(limit, had):
             reason = f"team {request.team} may have {limit} {noun} in total, and would have {has}"
-            raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA)
+            raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA, route=route)
+
+
+def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple[str, str, str, str]:
+    """Returns for each of the `_totals` the name of the last route that adds to it, or an empty string."""
+    known = {each for load in stored for each in load.routes}
+    hosts = {host for host, _ in known}
+    ranges = _largest(item for load in stored for item in load.guarded.items())
+    new_host = new_route = more_ranges = ""
+    for route in routes:
+        if route.host not in hosts:
+            new_host = route_name(route)
+        if (route.host, route.path) not in known:
+            new_route = route_name(route)
+        if len(route.guard.allow) > ranges.get(route.host, 0):
+            more_ranges = route_name(route)
+    return new_host, new_route, new_route, more_ranges
 
 
 def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
@@ -245,7 +262,7 @@ def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> Non
         is_loop = chain[-1] in chain[:-1]
         if not is_loop and first.host not in changed:
             continue  # anybody can point a long chain at a host
-        for route in chain:
+        for route in sorted(chain, key=lambda each: each.host not in changed):  # the request's own come first
             if route.host in changed or route.redirect in changed:
                 reason = f"the redirect from {route_name(route)} to {route.redirect} leads into a loop"
                 raise InvalidArgument(

@@ -22,6 +22,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.access.confinement import escalations
+from orch_model.ingress.route_secrets import route_with_secret
 from orch_model.volumes.anonymous import creator_key
 from orch_proto import control_pb2 as control
 from orch_proto.backups_pb2 import BackupSelection
@@ -107,7 +108,11 @@ class TeamScope:
         named: tuple[Any, ...] = (*spec.networks, *spec.secrets, *spec.configs, *spec.volumes, *spec.services)
         for item in named:
             self._definition(team, item)
-        self._require_names(team, Secret, spec.external_secrets)
+        for name in spec.external_secrets:
+            if owner_by_name(self._reader, Secret, name) != team:
+                error = out_of_scope(team, f"secret {name}")
+                error.route = route_with_secret(spec, name)
+                raise error
         self._require_names(team, Config, spec.external_configs)
         for name in spec.external_networks:
             is_shared = name in team_of(self._reader, team).networks

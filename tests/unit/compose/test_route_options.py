@@ -123,6 +123,7 @@ def test_a_bad_value_is_refused_with_its_line(text: str, message: str) -> None:
         ("a.test,b.test,passwords=users", "space between routes"),
         ("a.test,login=b.test,login=c.test", "twice"),
         ("a.test/x,passwords=users", "cannot have a guard"),
+        pytest.param("a.test,passwords=" + "a" * 300, "passwords has 300", id="long"),
     ],
 )
 def test_a_bad_label_is_refused_with_its_line(text: str, message: str) -> None:
@@ -160,6 +161,49 @@ def test_a_later_file_that_drops_a_guard_gives_a_warning() -> None:
     assert str(warning).startswith("b.yml:1: services.web.x-orch.routes: these routes have no guard")
     for later in (closed, text % "!override [a.test]", text % "[]", "services: {web: {image: other}}"):
         assert not load(closed, later).warnings
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "x-orch: {routes: %s [b.test]}",
+        "deploy: {labels: {orch.routes: %s b.test}}",
+        "deploy: {labels: [%s orch.routes=b.test]}",
+    ],
+)
+def test_a_guard_that_extends_or_a_label_drops_gives_a_warning(form: str) -> None:
+    """A label replaces only a label."""
+    for guard in (
+        "deploy: {labels: ['orch.routes=a.test,allow=::1']}",
+        "x-orch: {routes: [{host: a.test, login: c.test}]}",
+    ):
+        base = "services: {web: {image: web, " + guard + "}}"
+        is_replaced = "x-orch" in form or "labels" in guard
+        for tag in ("", "!override"):
+            later = "services: {web: {%s " + form % tag + "}}"
+            extended = load(later % "extends: {file: base, service: web},", files={"base": base})
+            for stack in (load(base, later % ""), extended):
+                expected = ["these routes have no guard"] if is_replaced and not tag else []
+                assert [warning.what for warning in stack.warnings] == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("allow: [" + "10.0.0.1, " * 257 + "]", 8),
+        ("public: [" + "/a, " * 65 + "]", 8),
+        ("public:\n    - /a\n    - /" + "a" * 300, 10),
+        ("login: b.test/" + "a" * 5000, 8),
+        ("path: /" + "a" * 300, 8),
+        ("port: 80\n  - port: 80\n    host: c.test/" + "a" * 300, 10),
+    ],
+    ids=lambda value: str(value)[:9],
+)
+def test_a_value_beyond_its_limit_has_its_own_line(text: str, line: int) -> None:
+    """A path may be a part of the host."""
+    (problem,) = service_problems(f"x-orch:\n  routes:\n  - b.test\n  - host: a.test\n    {text}")
+    assert problem.startswith(f"a.yml:{line}:")
+    assert "limit" in problem
 
 
 def test_passwords_are_read_as_editors_write_them() -> None:

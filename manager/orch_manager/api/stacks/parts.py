@@ -25,6 +25,7 @@ from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.backups.policies import SLOT, record_name
+from orch_model.ingress.route_secrets import route_with_secret
 from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.services.effects import copy_field
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
@@ -121,7 +122,9 @@ class StackParts:
                 found = next(iter(self._reader.find(kind, name=name)), None)
                 if found is None or pruning.is_marked(found):
                     advice = f"create it first: orch {label} create {name}"
-                    raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
+                    why = f"{label} {name} is declared external and does not exist"
+                    route = route_with_secret(self._spec, name) if kind is Secret else ""
+                    raise NotFound(self._what, why, advice, route=route)
                 known[name] = found.id
 
     def own(self, kind: Any, name: str) -> Any:
