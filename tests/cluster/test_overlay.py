@@ -317,12 +317,15 @@ def test_overlay_port_and_mtu_change_with_running_tasks(three: Playground) -> No
         command = ["nsenter", f"--net={path}", "--", "ip", "-d", "link", "show", name]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
-    try:
-        three.orch("cluster", "update", "--data-path-port", "5789")
+    def move_to(port: str) -> None:
+        three.orch("cluster", "update", "--data-path-port", port)
         for node in three.nodes:
             for stack in ("one", "two"):
                 path = router(three, node.number, three.running(f"{stack}_all")[0])
-                wait_for(lambda path=path: "dstport 5789" in device(path, "vx0"), "the new port")  # type: ignore[misc]
+                wait_for(lambda path=path: f"dstport {port}" in device(path, "vx0"), f"port {port}")  # type: ignore[misc]
+
+    try:
+        move_to("5789")
         three.run_on(number, "ip", "link", "set", "eth0", "mtu", "1400")
         wait_for(lambda: "mtu 1350" in device(namespace, "eth0"), "the smaller MTU")
         report = json.loads(three.orch("doctor", "network", "--format", "json", ok=False).stdout)
@@ -333,7 +336,7 @@ def test_overlay_port_and_mtu_change_with_running_tasks(three: Playground) -> No
             wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "a response")  # type: ignore[misc]
     finally:
         three.run_on(number, "ip", "link", "set", "eth0", "mtu", "1500")
-        three.orch("cluster", "update", "--data-path-port", "4789")
+        move_to("4789")
     wait_for(lambda: "mtu 1450" in device(namespace, "eth0"), "the old MTU")
     for other in others:
         wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "a response")  # type: ignore[misc]

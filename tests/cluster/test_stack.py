@@ -430,7 +430,7 @@ def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path)
         (web,) = clean.wait_running("order_web", 1)
         (db,) = clean.wait_running("order_db", 1)
         assert web.meta.created_at_unix_ms >= db.status.timestamp_unix_ms
-        wait_for(lambda: clean.orch("logs", "--raw", web.id).stdout, "what it found")  # noqa: B023 -- called at once
+        wait_for(lambda: clean.orch("logs", "--raw", web.id).stdout.split()[1:], "the schema")  # noqa: B023 -- called at once
         assert clean.orch("logs", "--raw", web.id).stdout.split() == [version, version]
     assert "0/1" in clean.orch("service", "ls", "--filter", "name=order_migrate").stdout
     clean.orch("stack", "rm", "order")

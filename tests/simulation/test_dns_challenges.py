@@ -153,6 +153,7 @@ async def test_a_cname_takes_a_team_only_to_its_own_challenges(world: World) -> 
     await world.deploy(routed(*cases), wait_s=12)
     for host, (_, reason) in cases.items():
         assert reason in world.status(host).error
+        assert (world.status(host).source == CERTIFICATE_SOURCE_ACME) == (not reason)
     assert provider.written == [("example.com", "_acme-challenge.shop.example.com")]
 
 

@@ -259,6 +259,7 @@ async def test_upgrade(rig: Rig) -> None:
     while not upgrade.done():
         for url in ("open.test/", "shop.test/"):
             assert (await rig.ask(url, ANN)).status == 200
+    await upgrade
     assert (await client.ask()).status == 401
     assert (await rig.ask("shop.test/", ANN)).status == 200
 
@@ -294,6 +295,6 @@ async def test_a_wildcard_never_answers_for_a_guarded_host(rig: Rig) -> None:
         patch.setattr(Map, "set", send_and_knock)
         for name in ("a.x.test/api", "a.x.test", "a.x.test/docs"):
             await rig.assign("web", route("*.x.test"), route(name), tasks=["web"], guards={"a.x.test": passwords()})
-    assert statuses <= {401, 404}
+    assert statuses - {404} == {401}
     await rig.assign("web", route("*.x.test"), tasks=["web"])
     assert (await rig.ask("a.x.test/")).status == 200
