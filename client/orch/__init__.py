@@ -50,7 +50,7 @@ from orch_compose.loaded_stack import LoadedStack
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
-from orch_model.builds.spec import Build
+from orch_model.builds.spec import Build, BuildResult
 from orch_model.ingress.listing import ServiceRoute
 from orch_model.status.examination import Examination
 from orch_model.status.explanation import Explanation, Step
@@ -82,6 +82,7 @@ __all__ = [
     "Build",
     "BuildEvent",
     "BuildEventKind",
+    "BuildResult",
     "BuildStatus",
     "Cancelled",
     "Client",

@@ -18,6 +18,9 @@ def encode_request(spec: Build, *, progress: bool) -> dict[str, object]:
         InvalidArgument: the Dockerfile cannot be read, or an option is a string instead of a list.
     """
     require_lists(tags=spec.tags, no_cache_stages=spec.no_cache_stages, cache_from=spec.cache_from, allow=spec.allow)
+    require_lists(platforms=spec.platforms, cache_to=spec.cache_to)
+    if spec.push or spec.cache_to or len(spec.platforms) > 1:
+        raise InvalidArgument("cannot push from a build", "it is not supported", "build one platform, then push it")
     request: dict[str, object] = {
         "names": [name for name in (spec.image, *spec.tags) if name],
         "file": "" if spec.inline else _relative_path(spec.dockerfile_path, spec.context),

@@ -17,7 +17,7 @@ from orch._builds.used_registries import used_registries
 from orch_model.builds import session as protocol
 from orch_model.builds.events import BuildEvent, BuildEventKind, Progress
 from orch_model.builds.session import BuildSession, SessionBroken
-from orch_model.builds.spec import Build
+from orch_model.builds.spec import Build, BuildResult
 from orch_rpc.errors import InvalidArgument, OrchError, Unavailable, from_call_error
 
 #: Windows lacks the first of these options, and only Windows has the second.
@@ -30,8 +30,8 @@ def build(
     on_event: Progress | None,
     on_registries: Callable[[list[str]], object] = lambda _registries: None,
     stop: threading.Event | None = None,
-) -> str:
-    """Builds an image and returns its ID. It blocks, and raises the errors of `Images.build`.
+) -> BuildResult:
+    """Builds an image. It blocks, and raises the errors of `Images.build`.
 
     Args:
         session: the connection to the node. Shutting down its socket ends the build.
@@ -55,7 +55,7 @@ def build(
                     for directory, entry in _requested_files(protocol.parse_json(content), listings):
                         _send_file(session, directory, entry)
                 elif kind == protocol.RESULT:
-                    return parse_image_id(protocol.parse_json(content))
+                    return BuildResult(parse_image_id(protocol.parse_json(content)))
                 elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE) and local.agents:
                     agents.received(kind, content)
                 elif kind == protocol.FAILURE:

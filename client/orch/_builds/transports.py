@@ -18,7 +18,7 @@ from orch._connection.targets import find_target
 from orch._node_stream import node_stream
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.session import SOCKET_NAME, BuildSession, SessionBroken
-from orch_model.builds.spec import Build
+from orch_model.builds.spec import Build, BuildResult
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall
 from orch_rpc.errors import OrchError
@@ -28,7 +28,7 @@ _OUTCOME_WAIT_S: Final = 2.0
 
 async def build_locally(
     build: Build, host: str | Context = "", *, on_event: Callable[[BuildEvent], object] | None = None
-) -> str | None:
+) -> BuildResult | None:
     """Builds an image on this machine. Unlike `Images.build`, it needs no manager, so it also works on a worker.
 
     Args:
@@ -37,7 +37,7 @@ async def build_locally(
         on_event: receives the progress.
 
     Returns:
-        The image ID, or None if `host` is remote or no builder listens.
+        The result, or None if `host` is remote or no builder listens.
 
     Raises:
         OrchError: as in `Images.build`.
@@ -57,8 +57,8 @@ async def build_locally(
 
 async def build_through_manager(
     connection: Connection, build: Build, node: str, on_event: Callable[[BuildEvent], object] | None
-) -> str:
-    """Builds an image on a node, by default the manager's, and returns its ID."""
+) -> BuildResult:
+    """Builds an image on a node, by default the manager's."""
     ours, theirs = socket.socketpair()
     call = ImageBuildCall(name=build.image or next(iter(build.tags), ""))
     reader, writer = await asyncio.open_connection(sock=theirs)
@@ -87,7 +87,7 @@ async def build_through_manager(
     relaying.add_done_callback(lambda _: writer.close())
     try:
         with ours:
-            image_id = await _run_session(ours, build, on_event, call.registries.extend)
+            result = await _run_session(ours, build, on_event, call.registries.extend)
     except OrchError as error:
         await asyncio.wait([relaying], timeout=_OUTCOME_WAIT_S)
         if isinstance(error.__cause__, SessionBroken) and relaying.done():
@@ -96,7 +96,7 @@ async def build_through_manager(
     else:
         # Hanging up before the node has ended the call would record the build as cancelled.
         await asyncio.wait([relaying], timeout=_OUTCOME_WAIT_S)
-        return image_id
+        return result
     finally:
         relaying.cancel()
         await asyncio.gather(relaying, return_exceptions=True)
@@ -107,7 +107,7 @@ async def _run_session(
     build: Build,
     on_event: Callable[[BuildEvent], object] | None,
     on_registries: Callable[[list[str]], object],
-) -> str:
+) -> BuildResult:
     """Runs the session in a thread, because it reads files. Cancelling ends the thread, and with it the build."""
     loop = asyncio.get_running_loop()
     stop = threading.Event()

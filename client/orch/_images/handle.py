@@ -18,7 +18,7 @@ from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
 from orch_model.builds.events import BuildEvent
-from orch_model.builds.spec import Build, sort_builds
+from orch_model.builds.spec import Build, BuildResult, sort_builds
 from orch_model.images.references import unambiguous
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse
@@ -280,8 +280,8 @@ class Images:
 
     async def build(
         self, build: Build, *, node: str = "", on_event: Callable[[BuildEvent], object] | None = None
-    ) -> str:
-        """Builds an image on a node from files on this machine, and returns its ID. Cancelling stops the build.
+    ) -> BuildResult:
+        """Builds an image on a node from files on this machine. Cancelling stops the build.
 
         Args:
             build: what to build, such as ``Build("./web", image="web:1")``.
@@ -296,8 +296,8 @@ class Images:
             Unavailable: the connection to the builder was lost.
         """
         socket = "" if node else self._connection.local_socket
-        if socket and (image_id := await build_locally(build, socket, on_event=on_event)):
-            return image_id
+        if socket and (result := await build_locally(build, socket, on_event=on_event)):
+            return result
         return await build_through_manager(self._connection, build, node, on_event)
 
     def build_archive(
@@ -346,10 +346,10 @@ class Images:
                 done.add(build.image)
                 report(BuildStatus(build, has_ended=False))
                 try:
-                    image_id = await self.build(build, on_event=on_progress)
+                    result = await self.build(build, on_event=on_progress)
                 finally:
                     report(BuildStatus(build, has_ended=True))
-                await deliver(self._connection, build.image, image_id, "", report)
+                await deliver(self._connection, build.image, result.image_id, "", report)
 
     async def _exists(self, image: str) -> bool:
         """Returns whether the image exists on a ready node that is a trusted source for its name."""

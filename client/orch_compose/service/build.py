@@ -8,6 +8,7 @@ from orch_compose.project import Project
 from orch_compose.service.container import read_hosts, read_ulimits
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.view import MappingView
+from orch_model.builds.caches import cache_reference
 from orch_model.builds.spec import IMAGE, Build, is_remote
 from orch_model.images.references import image_reference_problem
 
@@ -24,7 +25,7 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
     node = view.get("build")
     always = view.text("pull_policy") == "build"
     if isinstance(node, ScalarNode):
-        return Build(_context(node.text, project), image=image, always=always, platform=view.text("platform") or "")
+        return Build(_context(node.text, project), image=image, always=always, platforms=_service_platform(view))
     if not isinstance(node, MapNode):
         return None
     table = view.view("build")
@@ -61,10 +62,10 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         target=table.text("target") or "",
         no_cache=bool(table.boolean("no_cache")),
         no_cache_stages=table.unique_strings("no_cache_filter"),
-        cache_from=_cache_images(table),
+        cache_from=_caches(table, "cache_from"),
         pull=bool(table.boolean("pull")),
         network=_build_network(table),
-        platform=_build_platform(table, view),
+        platforms=_build_platforms(table, view),
         hosts={entry.hostname: entry.address for entry in read_hosts(table)},
         shm_bytes=table.size_bytes("shm_size", 1) or 0,
         ulimits={limit.name: [limit.soft, limit.hard] for limit in read_ulimits(table)},
@@ -107,16 +108,15 @@ def _is_unknown_url(context: str) -> bool:
     return "://" in context.removeprefix(IMAGE) and not is_remote(context)
 
 
-def _cache_images(table: MappingView) -> list[str]:
-    """Returns the images in ``cache_from``, and warns about other cache types."""
-    result = []
-    for word in table.unique_strings("cache_from"):
-        options = dict(item.partition("=")[::2] for item in word.split(","))
-        if "=" not in word or options.get("type") == "registry":
-            result.append(options.get("ref", word))
-        else:
-            table.warn("cache_from", f"{word!r} has no effect", "only images can be used as caches")
-    return [name for name in result if name]
+def _caches(table: MappingView, key: str) -> list[str]:
+    """Returns the names of the caches under a key, and warns about those that orch cannot use."""
+    names = []
+    for word in table.unique_strings(key):
+        try:
+            names.append(cache_reference(word))
+        except ValueError as error:
+            table.warn(key, f"{word!r} has no effect", *error.args)
+    return [name for name in names if name]
 
 
 def _build_network(table: MappingView) -> str:
@@ -127,14 +127,19 @@ def _build_network(table: MappingView) -> str:
     return network
 
 
-def _build_platform(table: MappingView, service: MappingView) -> str:
-    platforms = table.unique_strings("platforms")
+def _build_platforms(table: MappingView, service: MappingView) -> tuple[str, ...]:
+    """Returns at most one platform, because a deploy does not push its images."""
+    platforms = tuple(table.unique_strings("platforms"))
     if len(platforms) > 1:
-        built = service.text("platform") or ""
-        which = built or "the platform of the building node"
+        which = service.text("platform") or "the platform of the building node"
         table.warn("platforms", f"only {which} is built", "orch does not build multi-platform images")
-        return built
-    return platforms[0] if platforms else service.text("platform") or ""
+        return _service_platform(service)
+    return platforms or _service_platform(service)
+
+
+def _service_platform(service: MappingView) -> tuple[str, ...]:
+    platform = service.text("platform")
+    return (platform,) if platform else ()
 
 
 def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:

@@ -11,8 +11,8 @@ IMAGE = "docker-image://"
 
 #: The fields of `Build` that are sent to the node unchanged.
 _OPTIONS = (
-    "build_args", "labels", "target", "network", "platform", "no_cache", "no_cache_stages", "cache_from", "pull",
-    "hosts", "shm_bytes", "ulimits", "allow",
+    "build_args", "labels", "target", "network", "no_cache", "no_cache_stages", "cache_from", "cache_to", "pull",
+    "push", "hosts", "shm_bytes", "ulimits", "allow",
 )  # fmt: skip
 
 
@@ -52,14 +52,18 @@ class Build:
     target: str = ""
     #: The network of ``RUN``: ``default``, ``host`` or ``none``.
     network: str = ""
-    #: ``OS/ARCH``. The default is the node's platform.
-    platform: str = ""
+    #: Each is ``OS/ARCH[/VARIANT]``. The default is the node's platform. Several platforms need `push`.
+    platforms: Sequence[str] = ()
+    #: Whether to push the image under each of its names.
+    push: bool = False
     #: Whether to ignore the build cache.
     no_cache: bool = False
     #: The stages that ignore the build cache.
     no_cache_stages: Sequence[str] = ()
-    #: Local or remote images to use as cache sources.
+    #: The names of shared caches or images whose steps may be reused.
     cache_from: Sequence[str] = ()
+    #: The names in a registry under which to write a shared cache with every stage.
+    cache_to: Sequence[str] = ()
     #: Whether to check for newer base images.
     pull: bool = False
     #: Addresses by name, for ``/etc/hosts`` during ``RUN``.
@@ -73,8 +77,9 @@ class Build:
 
     @property
     def options(self) -> dict[str, object]:
-        """The options that are set and go to the node unchanged."""
-        return {name: value for name in _OPTIONS if (value := getattr(self, name))}
+        """The options that are set and go to the node, which builds one platform at a time."""
+        options = {name: getattr(self, name) for name in _OPTIONS} | {"platform": ",".join(self.platforms)}
+        return {name: value for name, value in options.items() if value}
 
     @property
     def dockerfile_path(self) -> str:
@@ -85,6 +90,16 @@ class Build:
     def directories(self) -> dict[str, str]:
         """The named contexts that are not images."""
         return {name: value for name, value in self.named.items() if not value.startswith(IMAGE)}
+
+
+@dataclass(frozen=True)
+class BuildResult:
+    """What a build has produced."""
+
+    #: The image's ID. With several platforms, it is the ID of the last one.
+    image_id: str
+    #: The digest of the pushed manifest or index. Empty if the image was not pushed.
+    digest: str = ""
 
 
 def sort_builds(builds: Sequence[Build]) -> list[Build]:

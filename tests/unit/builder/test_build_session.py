@@ -68,7 +68,7 @@ class Node:
             with ours:
                 directory = "" if options.pop("no_directory", False) else str(self.directory)
                 requested = Build(directory, inline=dockerfile, **options)  # type: ignore[arg-type]
-                image = client.build(session, requested, self.events.append)
+                image = client.build(session, requested, self.events.append).image_id
         finally:
             serving.join(20)
             self.sent = session.files

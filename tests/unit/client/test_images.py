@@ -82,7 +82,7 @@ def test_build_reports_events_and_returns_the_image_id(tmp_path: Path, context: 
             assert asyncio.get_running_loop() is loop
             events.append(event)
 
-        assert await images.build(orch.Build(".", image="web:1"), on_event=on_event) == "sha256:1"
+        assert await images.build(orch.Build(".", image="web:1"), on_event=on_event) == orch.BuildResult("sha256:1")
 
     run(tmp_path, fake, scenario)
     assert events == [orch.BuildEvent(orch.BuildEventKind.STARTED, 1, "[1/1] FROM scratch")]

@@ -19,6 +19,7 @@ from orch_cli.options.nodes import add_target_node
 from orch_cli.options.values import parse_pairs, parse_variables, split_pairs
 from orch_cli.output.builds import build_display
 from orch_compose.syntax.short_forms import parse_extra_host
+from orch_model.builds.caches import cache_reference
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
 from orch_model.builds.spec import IMAGE, decode_dockerfile, is_remote
 from orch_support.units import parse_size_bytes
@@ -69,14 +70,14 @@ def _run(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
 
 async def _build(arguments: argparse.Namespace, build: orch.Build) -> int:
     with build_display("quiet" if arguments.quiet else arguments.progress) as show:
-        identifier = None if arguments.node else await orch.build_locally(build, arguments.host, on_event=show)
-        if identifier is None:
+        result = None if arguments.node else await orch.build_locally(build, arguments.host, on_event=show)
+        if result is None:
             async with connect(arguments) as cluster:
-                identifier = await cluster.images.build(build, node=arguments.node, on_event=show)
-    print(identifier)
+                result = await cluster.images.build(build, node=arguments.node, on_event=show)
+    print(result.image_id)
     if arguments.iidfile:
         with path_errors(f"write {arguments.iidfile}"):
-            await asyncio.to_thread(Path(arguments.iidfile).write_text, identifier)
+            await asyncio.to_thread(Path(arguments.iidfile).write_text, result.image_id)
     return EXIT_OK
 
 
@@ -124,10 +125,10 @@ def build_spec(arguments: argparse.Namespace) -> orch.Build:
         labels=parse_pairs(arguments.label, "label"),
         target=arguments.target,
         network=arguments.network,
-        platform=arguments.platform,
+        platforms=_split([arguments.platform]),
         no_cache=arguments.no_cache,
         no_cache_stages=_split(arguments.no_cache_filter),
-        cache_from=[_cache_image(text) for text in arguments.cache_from],
+        cache_from=_caches("--cache-from", arguments.cache_from),
         pull=arguments.pull,
         allow=_split(arguments.allow),
         agents={name or "default": path for name, _, path in (text.partition("=") for text in arguments.ssh)},
@@ -150,16 +151,14 @@ def _split(values: list[str]) -> list[str]:
     return [word for text in values for word in text.split(",") if word]
 
 
-def _cache_image(text: str) -> str:
-    """Returns the image in a ``--cache-from`` value: a plain name, or buildx's ``type=registry,ref=NAME``."""
-    if "=" not in text:
-        return text
-    options = split_pairs(text.split(","))
-    if options.get("type") != "registry" or not options.get("ref"):
-        raise UsageError(
-            f"--cache-from {text}", "only images are supported as cache sources", "use --cache-from NAME:TAG"
-        )
-    return options["ref"]
+def _caches(flag: str, values: list[str]) -> list[str]:
+    names = []
+    for text in values:
+        try:
+            names.append(cache_reference(text))
+        except ValueError as error:
+            raise UsageError(f"cannot use {flag} {text}", *error.args) from error
+    return [name for name in names if name]
 
 
 def _named(name: str, value: str) -> str:

@@ -62,7 +62,7 @@ def _read_build(request: ApiRequest) -> Build:
         labels=_json(request, "labels").mapping("labels"),
         target=request.text("target"),
         network="" if request.text("networkmode") == "bridge" else request.text("networkmode"),
-        platform=request.text("platform"),
+        platforms=[request.text("platform")] if request.text("platform") else [],
         no_cache=request.flag("nocache"),
         cache_from=_json(request, "cachefrom").texts("cachefrom"),
         pull=request.flag("pull"),
