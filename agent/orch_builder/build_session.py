@@ -11,10 +11,12 @@ from orch_builder.builder import Builder
 from orch_builder.callbacks.client import cluster_login, report_event
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
-from orch_builder.inputs import archives
+from orch_builder.errors import BuildError
+from orch_builder.inputs import archives, git_source
+from orch_builder.inputs.client_credentials import ClientCredentials
 from orch_builder.inputs.contexts import BuildContext, BuildContextStore, context_key
 from orch_builder.inputs.request import BuildRequest, ContextListing, read_request
-from orch_builder.inputs.ssh_agents import SshAgents
+from orch_builder.inputs.ssh_agents import DEFAULT_AGENT, SshAgents
 from orch_images.errors import NotPermitted
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
@@ -22,6 +24,7 @@ from orch_model.access.image_scope import UNLIMITED, ImageScope
 from orch_model.access.ulimits import excessive_ulimit
 from orch_model.builds import session as protocol
 from orch_model.builds.events import BuildEvent, BuildEventKind
+from orch_model.builds.git_checkout import GitSource, keeps_git_directory, without_credentials
 from orch_model.builds.session import BuildSession, SessionBroken
 from orch_model.images.registries import registry_of
 
@@ -61,37 +64,55 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
     store.on_event = partial(report_event, environment.callback_socket)
     contexts = BuildContextStore.for_store(environment.images)
     client = _Client(session)
-    agents = SshAgents(request.ssh, client.send)
+    credentials = ClientCredentials(request, client.send_json)
+    agents = SshAgents(credentials.has_agent, client.send)
     with contextlib.ExitStack() as exit_stack:
         if environment.network:
             exit_stack.callback(environment.network.close)
-        dockerfile = request.dockerfile
         build_contexts: dict[str, BuildContext] = {}
-        if request.classic:
-            directory = exit_stack.enter_context(contexts.opened("")).directory
-            session.send_json(protocol.NEED, ["", []])
-            archives.save_upload(_file_content(session), directory)
+        listings = dict(request.folders)
+        urls = dict(request.urls)
+        if request.archive or request.classic:
+            urls[""] = request.url
         else:
-            for name, listing in {"": request.context, **request.folders}.items():
-                scoped = _scoped(listing, environment.scope)
-                build_contexts[name] = _receive(session, name, scoped, contexts, exit_stack)
+            listings = {"": request.context, **listings}
+        directories = {name: exit_stack.enter_context(contexts.opened("")).directory for name in urls}
+        if "" in urls:
+            session.send_json(protocol.NEED, ["", []])
+            archives.save_upload(_file_content(session), directories[""])
+        for name, listing in listings.items():
+            build_contexts[name] = _receive(session, name, _scoped(listing, environment.scope), contexts, exit_stack)
         session.set_timeout(None)  # After its upload, the client may be silent until the build ends.
         finished = threading.Event()
         watcher = threading.Thread(
-            target=_watch_client, args=(session, agents, finished, cancel), name="client", daemon=True
+            target=_watch_client, args=(session, credentials, agents, finished, cancel), name="client", daemon=True
         )
         watcher.start()
-        if request.classic:
-            build_contexts[""], dockerfile = archives.open_context(
-                directory, request.url, request.file, _run_settings(request, environment)
-            )
-        inputs = _ClientInputs(dockerfile, build_contexts, agents, secrets_dir)
+        dockerfile = request.dockerfile
+        check_out = partial(_check_out, request, agents, secrets_dir)
+        for name, url in urls.items():
+            run = _run_settings(request, environment)
+            build_contexts[name], is_one_file = archives.open_context(directories[name], url, run, check_out)
+            if name and is_one_file:
+                raise BuildError(f"{without_credentials(url)} is not an archive or a repository; fetch it with ADD")
+            if not name and not dockerfile:
+                dockerfile = archives.take_dockerfile(build_contexts[name], "" if is_one_file else request.file)
+        inputs = _ClientInputs(dockerfile, build_contexts, credentials, agents, secrets_dir)
         image = _build(client, request, environment, store, inputs)
         finished.set()
         client.send_json(protocol.RESULT, {"id": image})
     # Clean up after sending the result, so that the client does not have to wait.
     store.collect_garbage()
     contexts.prune()
+
+
+def _check_out(request: BuildRequest, agents: SshAgents, sockets: Path, source: GitSource, directory: Path) -> Path:
+    """Fetches a repository that is a context, with the client's default SSH agent if it has one."""
+    with contextlib.ExitStack() as exit_stack:
+        agent = None
+        if agents.has(DEFAULT_AGENT):
+            agent = exit_stack.enter_context(agents.listening(DEFAULT_AGENT, sockets, uid=0, gid=0, mode=0o600))
+        return git_source.fetch(source, directory, keep_git=keeps_git_directory(request.build_args), agent=agent)
 
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
@@ -119,10 +140,11 @@ class _Client:
 
 @dataclass(frozen=True, slots=True)
 class _ClientInputs:
-    """The build contexts and SSH agents that the client provides. The main context has the empty name."""
+    """What the client provides. The main context has the empty name."""
 
     dockerfile: str
     build_contexts: Mapping[str, BuildContext]
+    credentials: ClientCredentials
     agents: SshAgents
     #: Where the client's secrets and the sockets of its agents are kept.
     secrets_dir: Path
@@ -140,7 +162,7 @@ def _build(
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
     def fetch(name: str, platform: str) -> str:
-        login = request.login(registry_of(name)) or cluster_login(environment.callback_socket, name)
+        login = inputs.credentials.login(registry_of(name)) or cluster_login(environment.callback_socket, name)
         name = name_to_pull(store, name, login)
         pull(
             store, name, lambda text: progress(BuildEvent(BuildEventKind.NOTE, 0, text)), login=login, platform=platform
@@ -167,7 +189,7 @@ def _build(
             **request.images,
             **{name: directory for name, directory in inputs.build_contexts.items() if name},
         },
-        secrets=request.secrets,
+        secrets=inputs.credentials.secret,
         agents=inputs.agents,
         no_cache=request.no_cache,
         no_cache_stages=request.no_cache_stages,
@@ -220,10 +242,19 @@ def _file_content(session: BuildSession) -> Iterator[bytes]:
 
 
 def _watch_client(
-    session: BuildSession, agents: SshAgents, finished: threading.Event, cancel: Callable[[], None]
+    session: BuildSession,
+    credentials: ClientCredentials,
+    agents: SshAgents,
+    finished: threading.Event,
+    cancel: Callable[[], None],
 ) -> None:
     with contextlib.suppress(SessionBroken):
         while True:
-            agents.received(*session.receive())
+            kind, content = session.receive()
+            if kind == protocol.ANSWER:
+                credentials.received(content)
+            else:
+                agents.received(kind, content)
+    credentials.close()
     if not finished.is_set():
         cancel()

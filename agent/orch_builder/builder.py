@@ -79,7 +79,7 @@ class Builder:
         platform: str = "",
         run: RunSettings | None = None,
         named: Mapping[str, BuildContext | str] | None = None,
-        secrets: Mapping[str, bytes] | None = None,
+        secrets: secret_files.FindSecret = lambda _name: None,
         agents: SshAgents = NO_AGENTS,
         no_cache: bool = False,
         no_cache_stages: Sequence[str] = (),
@@ -101,7 +101,7 @@ class Builder:
             platform: the target platform; this node's by default.
             run: settings for all RUN steps.
             named: named contexts (directories or images), which take precedence in `FROM` and `from=`.
-            secrets: the content of secret mounts, by ID.
+            secrets: returns the content of a secret mount.
             agents: the SSH agents for `RUN --mount=type=ssh`.
             no_cache: whether to ignore the cache.
             no_cache_stages: stages that ignore the cache.
@@ -132,7 +132,7 @@ class Builder:
         log = StepLog(progress, classic_steps)
         for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
             log.emit_warning(f"the build argument {name} is not declared by any ARG")
-        opening = secret_files.open_secrets(secrets or {}, self._secrets_dir, sockets=bool(agents))
+        opening = secret_files.open_secrets(secrets, self._secrets_dir)
         with self._store.ingesting(), opening as build_secrets:
             scratch = self._store.layers.stage()
             try:

@@ -5,6 +5,7 @@ Start with `connect`. The names in ``__all__`` are the public interface, and eve
 
 import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
 from orch._backups import Backups
+from orch._builds.source import BuildListing, BuildSource
 from orch._builds.transports import build_locally
 from orch._client import Client, connect, connect_control
 from orch._cluster import ClusterHandle
@@ -82,7 +83,9 @@ __all__ = [
     "Build",
     "BuildEvent",
     "BuildEventKind",
+    "BuildListing",
     "BuildResult",
+    "BuildSource",
     "BuildStatus",
     "Cancelled",
     "Client",

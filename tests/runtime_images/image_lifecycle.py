@@ -23,7 +23,7 @@ def build(root: Path, runner: RuntimeStepRunner, context: Path) -> None:
     builder = Builder(ImageStore(root / "images", durable=False), runner, secrets_dir=root / "secrets")
     dockerfile = (context / "Dockerfile").read_text()
     no_cache = random.Random().random() < 0.5
-    builder.build(BuildContext(context), dockerfile, tags=["built"], secrets={"s": b"geheim"}, no_cache=no_cache)
+    builder.build(BuildContext(context), dockerfile, tags=["built"], secrets={"s": b"geheim"}.get, no_cache=no_cache)
 
 
 def main() -> None:

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from building import DirectoryBuilder
-from orch._builds import session as client
+from building import DirectoryBuilder, build_over
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.containers.runner import RunSettings
@@ -107,7 +106,7 @@ def test_secrets_are_visible_only_to_their_step(
     secrets.mkdir()
     builder._secrets_dir = secrets
     events: list[BuildEvent] = []
-    info = builder.build_directory(context(dockerfile), secrets={"token": b"geheim-4711"}, progress=events.append)
+    info = builder.build_directory(context(dockerfile), secrets={"token": b"geheim-4711"}.get, progress=events.append)
     assert text(store, info, "/stat") == "5 440\n"
     assert text(store, info, "/length") == "11\n"
     assert "/run" not in paths(store, info)
@@ -227,7 +226,7 @@ def test_ssh_agent_is_forwarded(
             )
             serving.start()
             with ours:
-                client.build(BuildSession(ours), Build(str(directory), image="t", agents={"default": str(agent)}), None)
+                build_over(ours, Build(str(directory), image="t", agents={"default": str(agent)}), None)
             serving.join(20)
             theirs.close()
         finally:

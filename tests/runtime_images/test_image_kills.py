@@ -143,6 +143,6 @@ def test_cleanup_leaves_only_complete_images(
         check_complete(store)
     assert not list((store.root / "downloads").iterdir())
     builder = DirectoryBuilder(store, RuntimeStepRunner(runtime_socket), secrets_dir=root / "secrets")
-    image_built = builder.build_directory(built, secrets={"s": b"geheim"})
+    image_built = builder.build_directory(built, secrets={"s": b"geheim"}.get)
     assert (Path(store.lower_dirs(image_built)[1]) / "out").read_text().endswith("\n2000\n")
     print("killed in", dict(killed_in))  # a long run must have interrupted every stage

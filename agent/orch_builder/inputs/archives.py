@@ -1,11 +1,11 @@
-"""The context of a classic build: an uploaded archive, or the URL of an archive, a Dockerfile or a git repository.
+"""A context without a listing: an uploaded archive, or the URL of an archive, a Dockerfile or a git repository.
 
 Source: Docker Engine API, `POST /build`. Links and `..` are resolved as if the context were the root.
 """
 
 import contextlib
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from orch_images.limits import UnpackLimits
 from orch_images.tar.compression import open_decompressed
 from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
 from orch_model.builds.file_patterns import IgnoreRules, PatternError
+from orch_model.builds.git_checkout import GitSource
 from orch_model.builds.session import CONTEXT_BYTES_MAX, DOCKERFILE_BYTES_MAX, ENTRIES_MAX
 from orch_model.builds.spec import decode_dockerfile
 
@@ -46,21 +47,25 @@ def save_upload(parts: Iterable[bytes], directory: Path) -> None:
             file.write(part)
 
 
-def open_context(directory: Path, url: str, dockerfile: str, run: RunSettings) -> tuple[BuildContext, str]:
-    """Unpacks the upload, or else what `url` names, in `directory`. Returns the context and its Dockerfile's text.
+def open_context(
+    directory: Path, url: str, run: RunSettings, check_out: Callable[[GitSource, Path], Path]
+) -> tuple[BuildContext, bool]:
+    """Unpacks the upload, or else what `url` names, in `directory`. `check_out` fetches a repository into a directory.
+
+    Returns the context, and whether the URL names a single file. That file is then the context's `Dockerfile`.
 
     Raises:
-        BuildError, ImageError: the context cannot be fetched, is malformed or too large, or lacks the Dockerfile.
+        BuildError, ImageError: the context cannot be fetched, or is malformed or too large.
     """
     # Docker fetches from the node's network. Only those who may use that network get the same.
     download = replace(run, network="host" if run.may_use_host_network else "default").download
     if git_source.is_git(url):
         source = git_source.read(url)
-        checkout = download(lambda: git_source.fetch(source, directory, keep_git=False))
+        checkout = download(lambda: check_out(source, directory))
         node = MergedTree((str(checkout),)).lookup(source.directory)
         if node is None or not node.is_directory:
             raise BuildError(f"there is no directory {source.directory} in the repository; check the URL")
-        return _with_dockerfile(Path(node.source), dockerfile)
+        return BuildContext(Path(node.source)), False
     if url and not fetching.is_remote(url):
         raise BuildError("the remote context is not an HTTP or git URL; write it as https://HOST/PATH")
     archive = download(lambda: fetching.fetch(url, directory, checksum="")) if url else directory / _UPLOAD
@@ -72,15 +77,19 @@ def open_context(directory: Path, url: str, dockerfile: str, run: RunSettings) -
         is_archive = is_tar or compression != "none"
         if url and not is_archive:  # The URL names a Dockerfile, which then is the whole context.
             archive.rename(root / "Dockerfile")
-            return _with_dockerfile(root, "")
+            return BuildContext(root), True
         Extractor(str(root), _LIMITS, whiteouts=False).extract(_ContextEntries(content, _LIMITS))
     archive.unlink()
-    return _with_dockerfile(root, dockerfile)
+    return BuildContext(root), False
 
 
-def _with_dockerfile(root: Path, name: str) -> tuple[BuildContext, str]:
-    """Reads the Dockerfile. Clients send it and .dockerignore even if they are excluded, so those are then removed."""
-    tree = MergedTree((str(root),))
+def take_dockerfile(context: BuildContext, name: str) -> str:
+    """Reads the Dockerfile. Clients send it and .dockerignore even if they are excluded, so those are then removed.
+
+    Raises:
+        BuildError: it is missing, too large or not text.
+    """
+    tree = MergedTree((str(context.path),))
     if not name:
         has_only_lower_case = not tree.lookup("Dockerfile") and tree.lookup("dockerfile")
         name = "dockerfile" if has_only_lower_case else "Dockerfile"
@@ -99,7 +108,7 @@ def _with_dockerfile(root: Path, name: str) -> tuple[BuildContext, str]:
                 continue
             if rules.ignores(node.path[1:]):
                 Path(node.source).unlink()
-    return BuildContext(root), text
+    return text
 
 
 def _read(tree: MergedTree, path: str) -> bytes | None:

@@ -8,7 +8,6 @@ import msgspec
 
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.errors import BuildError
-from orch_images.registry.credentials import Credentials, Login
 from orch_model.builds import session as protocol
 from orch_model.limits import ULIMITS
 
@@ -32,16 +31,18 @@ class BuildRequest(msgspec.Struct, frozen=True):
     """What a client wants built. `Builder.build` and `RunSettings` explain the options. Unknown ones are ignored."""
 
     names: tuple[str, ...] = ()
-    #: The Dockerfile's name and text. A classic build has no text here, and finds the file in its context.
+    #: The Dockerfile's name and text. Without a text, the file is in the archive.
     file: str = ""
     dockerfile: str = ""
     classic: bool = False
-    #: The context of a classic build that uploads none.
+    #: Whether the main context is `url`, or else an uploaded archive, instead of a listing. `classic` implies it.
+    archive: bool = False
     url: str = ""
     context: ContextListing = ContextListing()
-    #: The named contexts that are directories, and those that are images.
+    #: The named contexts that are directories, images and URLs.
     folders: dict[str, ContextListing] = {}
     images: dict[str, str] = {}
+    urls: dict[str, str] = {}
     progress: bool = False
 
     build_args: dict[str, str] = {}
@@ -53,6 +54,8 @@ class BuildRequest(msgspec.Struct, frozen=True):
     cache_from: tuple[str, ...] = ()
     pull: bool = False
 
+    #: Whether the client answers questions. One of 0.1.0 does not, and sends the next three fields instead.
+    has_credentials: bool = False
     #: The client sends their content in Base64.
     secrets: dict[str, bytes] = {}
     #: The IDs of the client's SSH agents.
@@ -65,10 +68,6 @@ class BuildRequest(msgspec.Struct, frozen=True):
     shm_bytes: _Size | None = None
     ulimits: dict[str, tuple[int, int]] = {}
     allow: tuple[str, ...] = ()
-
-    def login(self, registry: str) -> Login | None:
-        """Returns the client's credentials for a registry, if it has sent any."""
-        return Login(registry, Credentials(*self.logins[registry])) if registry in self.logins else None
 
     def run_settings(
         self, *, is_privileged_allowed: bool, is_host_network_allowed: bool = False, network: BuildNetwork | None = None
@@ -97,7 +96,7 @@ def read_request(values: object) -> BuildRequest:
     Raises:
         BuildError: the client uses another version of the protocol, or a field has the wrong type.
     """
-    if not isinstance(values, dict) or values.get("version") != protocol.VERSION:
+    if not isinstance(values, dict) or values.get("version") not in (1, protocol.VERSION):
         raise BuildError(
             "the client uses a different version of the build protocol than this node; use matching versions of orch"
         )

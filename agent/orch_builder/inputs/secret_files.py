@@ -8,7 +8,7 @@ import contextlib
 import fcntl
 import os
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from orch_builder.dockerfile.mount_specs import MountSpec
@@ -23,13 +23,16 @@ DEFAULT_DIRECTORY = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory 
 _PREFIX = "orch-tmp-"
 _TRY_LOCK = fcntl.LOCK_EX | fcntl.LOCK_NB
 
+#: Returns a secret by ID, or None if the client does not have it.
+FindSecret = Callable[[str], bytes | None]
+
 
 class SecretFiles:
     """The secrets provided to one build."""
 
-    def __init__(self, contents: Mapping[str, bytes], directory: Path) -> None:
-        """Holds `contents` by secret ID. Files are created in `directory`."""
-        self._contents = contents
+    def __init__(self, find: FindSecret, directory: Path) -> None:
+        """Gets secrets from `find`. Files are created in `directory`."""
+        self._find = find
         self._directory = directory
 
     @property
@@ -38,8 +41,11 @@ class SecretFiles:
         return self._directory
 
     def content(self, name: str) -> bytes | None:
-        """Returns a secret by ID, or None if it was not provided."""
-        return self._contents.get(name)
+        """Returns a secret by ID, or None if it was not provided. Raises `BuildError` if it is too large."""
+        content = self._find(name)
+        if content and len(content) > SECRET_BYTES_MAX:
+            raise BuildError(f"the secret {name} has more than {SECRET_BYTES_MAX} bytes; use a smaller one")
+        return content
 
     @contextlib.contextmanager
     def file(self, spec: MountSpec) -> Iterator[Path]:
@@ -49,7 +55,7 @@ class SecretFiles:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             with os.fdopen(descriptor, "wb") as file:
-                file.write(self._contents[spec.id])
+                file.write(self.content(spec.id) or b"")
                 os.fchown(file.fileno(), spec.uid, spec.gid)
                 os.fchmod(file.fileno(), 0o400 if spec.mode is None else spec.mode)
             yield path
@@ -58,22 +64,10 @@ class SecretFiles:
 
 
 @contextlib.contextmanager
-def open_secrets(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool = False) -> Iterator[SecretFiles]:
-    """Yields a build's secrets, backed by a private directory under the tmpfs `parent`.
-
-    The directory is created only if there are secrets or `sockets` is set.
-
-    Raises:
-        BuildError: a secret is too large.
-    """
-    for name, content in contents.items():
-        if len(content) > SECRET_BYTES_MAX:
-            raise BuildError(f"the secret {name} has more than {SECRET_BYTES_MAX} bytes; use a smaller one")
-    if not contents and not sockets:
-        yield SecretFiles({}, Path())
-        return
+def open_secrets(find: FindSecret, parent: Path | None) -> Iterator[SecretFiles]:
+    """Yields a build's secrets, backed by a private directory under the tmpfs `parent`."""
     with private_directory(parent or DEFAULT_DIRECTORY) as directory:
-        yield SecretFiles(contents, directory)
+        yield SecretFiles(find, directory)
 
 
 @contextlib.contextmanager

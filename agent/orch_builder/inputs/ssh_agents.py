@@ -9,17 +9,14 @@ import os
 import secrets
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from orch_model.builds import session as protocol
 
 #: The agent ID used when a mount specifies none.
 DEFAULT_AGENT = "default"
-#: The maximum number of open agent connections per build.
-CONNECTIONS_MAX = 32
 _READ_BYTES = 64 * 1024
-_NUMBER_BYTES = 4
 
 Send = Callable[[bytes, bytes], None]
 
@@ -27,21 +24,13 @@ Send = Callable[[bytes, bytes], None]
 class SshAgents:
     """The SSH agents that a client forwards to a build, by ID."""
 
-    def __init__(self, ids: Collection[str], send: Send) -> None:
-        """Forwards the agents in `ids`. `send` takes a frame's kind and content, and must be thread-safe."""
-        self._ids = frozenset(ids)
+    def __init__(self, has: Callable[[str], bool], send: Send) -> None:
+        """Forwards the agents that the client `has`. `send` takes a frame's kind and content. Both are thread-safe."""
+        self.has = has
         self._send = send
         self._lock = threading.Lock()
         self._connections: dict[bytes, socket.socket] = {}
         self._last = 0
-
-    def __bool__(self) -> bool:
-        """Returns whether the client offers any agent."""
-        return bool(self._ids)
-
-    def has(self, name: str) -> bool:
-        """Returns whether the client offers this agent."""
-        return name in self._ids
 
     @contextlib.contextmanager
     def listening(self, name: str, directory: Path, *, uid: int, gid: int, mode: int) -> Iterator[Path]:
@@ -65,11 +54,11 @@ class SshAgents:
             while True:
                 connection, _ = listener.accept()
                 with self._lock:
-                    if len(self._connections) >= CONNECTIONS_MAX:
+                    if len(self._connections) >= protocol.AGENT_CONNECTIONS_MAX:
                         connection.close()
                         continue
                     self._last += 1
-                    number = self._last.to_bytes(_NUMBER_BYTES, "big")
+                    number = self._last.to_bytes(protocol.AGENT_NUMBER_BYTES, "big")
                     self._connections[number] = connection
                 self._send(protocol.AGENT_OPEN, number + name.encode())
                 threading.Thread(target=self._forward, args=(number, connection), name="ssh", daemon=True).start()
@@ -78,12 +67,13 @@ class SshAgents:
         with contextlib.suppress(OSError, protocol.SessionBroken):
             while data := connection.recv(_READ_BYTES):
                 self._send(protocol.AGENT_DATA, number + data)
+        with contextlib.suppress(protocol.SessionBroken):
             self._send(protocol.AGENT_CLOSE, number)
         self._close(number)
 
     def received(self, kind: bytes, content: bytes) -> None:
         """Handles an agent frame from the client. Frames for closed connections are ignored."""
-        number, data = content[:_NUMBER_BYTES], content[_NUMBER_BYTES:]
+        number, data = content[: protocol.AGENT_NUMBER_BYTES], content[protocol.AGENT_NUMBER_BYTES :]
         connection = self._connections.get(number)
         if connection is None:
             return
@@ -102,4 +92,4 @@ class SshAgents:
             connection.close()
 
 
-NO_AGENTS = SshAgents((), lambda _kind, _content: None)
+NO_AGENTS = SshAgents(lambda _name: False, lambda _kind, _content: None)

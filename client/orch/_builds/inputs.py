@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import stat
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -14,13 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from orch._builds.listing import IGNORE_FILE
-from orch._builds.ssh import agent_path
+from orch._builds.listing import IGNORE_FILE, read_bytes
 from orch_model.builds import git_checkout
 from orch_model.builds.spec import Build, is_remote
 from orch_rpc.errors import Cancelled, InvalidArgument
 
 _PASSPHRASE_TIMEOUT_S = 120
+_KEY_BYTES_MAX = 64 * 1024
 _STOP_POLL_S = 0.05
 
 
@@ -34,14 +36,14 @@ def local_inputs(build: Build, stop: threading.Event | None = None) -> Iterator[
     """
     run = partial(_run, stop or threading.Event())
     with ExitStack() as cleanup:
-        paths = {name: agent_path(name, path) for name, path in build.agents.items()}
+        paths = {name: _agent_path(name, path) for name, path in build.agents.items()}
         agents = {
             name: _start_agent(path, cleanup, run) if os.path.isfile(path) else path for name, path in paths.items()
         }
         environment = dict(os.environ)
         if "default" in agents:
             environment["SSH_AUTH_SOCK"] = agents["default"]
-        keep_git = build.build_args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR") in ("1", "true")
+        keep_git = git_checkout.keeps_git_directory(build.build_args)
         check_out = partial(git_checkout.check_out, environment=environment, keep_git=keep_git, run=run)
 
         def directory(context: str, *files: str) -> str:
@@ -98,6 +100,27 @@ def _fetch(
             why = f"{path.relative_to(target)} is not in the repository"
             raise InvalidArgument(what, why, "check the directory in URL#REF:DIRECTORY and the name of the Dockerfile")
     return str(directory.resolve())
+
+
+def _agent_path(name: str, path: str) -> str:
+    """Returns the agent socket or key file for an entry of `Build.agents`.
+
+    Raises:
+        InvalidArgument: the entry does not lead to an agent or a private key.
+    """
+    what = f"--ssh {name}={path}" if path else f"--ssh {name}"
+    if sys.platform == "win32":
+        raise InvalidArgument(what, "forwarding an agent needs Linux or macOS", "use --secret, or WSL")
+    path = path or os.environ.get("SSH_AUTH_SOCK", "")
+    if not path:
+        raise InvalidArgument(what, "SSH_AUTH_SOCK is not set", 'start an agent: eval "$(ssh-agent)"; ssh-add')
+    try:
+        is_socket = stat.S_ISSOCK(os.stat(path).st_mode)
+    except OSError as error:
+        raise InvalidArgument(what, f"{path}: {error.strerror}", "specify an agent socket") from error
+    if not is_socket and b"PRIVATE KEY" not in read_bytes(path, _KEY_BYTES_MAX, "specify a private key"):
+        raise InvalidArgument(what, f"{path} is neither an agent's socket nor a private key", "check the path")
+    return path
 
 
 def _start_agent(key: str, cleanup: ExitStack, run: git_checkout.Run) -> str:

@@ -1,8 +1,4 @@
-"""Lists a build context, so that the node can request only the files that it lacks.
-
-Each entry holds a path, mode and mtime. A symbolic link adds its target. A regular file adds its size, ctime and inode,
-which the node uses to recognise files in its cache.
-"""
+"""Lists a build context, so that the node requests only the files that it lacks. `BuildListing` has the format."""
 
 from __future__ import annotations
 
@@ -13,9 +9,8 @@ import threading
 import time
 from collections.abc import Container, Iterator
 
-from orch._builds.request import read_bytes
 from orch_model.builds.file_patterns import IgnoreRules, PatternError
-from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
+from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX, IGNORE_BYTES_MAX, RECENT_CHANGE_NS
 from orch_rpc.errors import Cancelled, InvalidArgument
 
 Entry = list[str | int]
@@ -23,9 +18,22 @@ Entry = list[str | int]
 _Parents = tuple[tuple[str, os.stat_result], ...]
 
 IGNORE_FILE = ".dockerignore"
-_IGNORE_BYTES = 1024 * 1024
-#: A file modified this recently could change again with the same timestamps, so the next build sends it again.
-_RECENT_CHANGE_NS = 2_000_000_000
+
+
+def read_bytes(path: str, limit: int, advice: str) -> bytes:
+    """Reads a file of at most ``limit`` bytes.
+
+    Raises:
+        InvalidArgument: the file is unreadable or too large.
+    """
+    try:
+        with open(path, "rb") as stream:
+            data = stream.read(limit + 1)
+    except OSError as error:
+        raise InvalidArgument(f"cannot read {path}", error.strerror or str(error), advice) from error
+    if len(data) > limit:
+        raise InvalidArgument(f"cannot use {path}", f"it is larger than {limit} bytes", "use a smaller file")
+    return data
 
 
 def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
@@ -37,7 +45,7 @@ def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
     for path in (f"{dockerfile}.dockerignore", os.path.join(directory, IGNORE_FILE)):
         if not os.path.exists(path):
             continue
-        data = read_bytes(path, _IGNORE_BYTES, "correct or remove it")
+        data = read_bytes(path, IGNORE_BYTES_MAX, "correct or remove it")
         try:
             return IgnoreRules(data.decode("utf-8-sig").splitlines())
         except (PatternError, UnicodeDecodeError) as error:
@@ -58,7 +66,7 @@ def list_directory(
     """
     entries: list[Entry] = []
     size = 0
-    newest_ns = time.time_ns() - _RECENT_CHANGE_NS
+    newest_ns = time.time_ns() - RECENT_CHANGE_NS
     try:
         for path, status, target in _walk(directory, rules, used, stop):
             mode, changed_ns = status.st_mode, status.st_ctime_ns

@@ -2,114 +2,167 @@
 
 from __future__ import annotations
 
-import os
+import asyncio
+import inspect
 import stat
-import threading
-from collections.abc import Callable, Mapping
+from base64 import b64encode
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
 from typing import Any
 
-from orch._builds.inputs import local_inputs
-from orch._builds.listing import Entry, list_directory, read_ignore_rules
-from orch._builds.request import encode_request
+from orch._builds.source import BuildSource
 from orch._builds.ssh import SshAgentProxy
-from orch._builds.used_paths import UsedPaths, copied_patterns
-from orch._builds.used_registries import used_registries
 from orch_model.builds import session as protocol
-from orch_model.builds.events import BuildEvent, BuildEventKind, Progress
-from orch_model.builds.session import BuildSession, SessionBroken
-from orch_model.builds.spec import Build, BuildResult
-from orch_rpc.errors import InvalidArgument, OrchError, Unavailable, from_call_error
+from orch_model.builds.events import BuildEvent, BuildEventKind
+from orch_model.builds.session import SessionBroken
+from orch_model.builds.spec import BuildResult
+from orch_proto import defaults
+from orch_rpc.errors import OrchError, Unavailable, from_call_error
+from orch_support.cancellation import first_error_group
 
-#: Windows lacks the first of these options, and only Windows has the second.
-_READ_FLAGS = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
+#: Receives the progress. If it returns an awaitable, the build waits for that.
+OnEvent = Callable[[BuildEvent], object] | None
 
 
-def build(
-    session: BuildSession,
-    spec: Build,
-    on_event: Progress | None,
-    on_registries: Callable[[list[str]], object] = lambda _registries: None,
-    stop: threading.Event | None = None,
-) -> BuildResult:
-    """Builds an image. It blocks, and raises the errors of `Images.build`.
+class ClientSession:
+    """The client's end of one run.
 
     Args:
-        session: the connection to the node. Shutting down its socket ends the build.
-        spec: what to build.
-        on_event: receives the progress. None makes the build quiet.
-        on_registries: receives the registries that the build pulls from, before anything is sent.
-        stop: ends the preparations when it is set.
+        request: the result of `encode_request`. The session takes the listings out of it once they are sent.
+        source: supplies what the node asks for.
+        on_event: receives the progress.
     """
-    with local_inputs(spec, stop) as local:
-        request, listings = _request(local, stop, progress=on_event is not None)
-        on_registries(used_registries(request))
-        what = f"cannot build {spec.image or 'the image'}"
-        agents = SshAgentProxy(session, local.agents)
+
+    def __init__(self, request: dict[str, Any], source: BuildSource, on_event: OnEvent) -> None:
+        self._request = request
+        self._source = source
+        self._on_event = on_event
+        self._what = f"cannot build {next(iter(request['names']), 'the image')}"
+        #: The entries of each context that the node has yet to ask for, or None for an archive.
+        self._unsent = {name: listing["entries"] for name, listing in request.get("folders", {}).items()}
+        self._unsent[""] = request.get("context", {}).get("entries")
+        self._writing = asyncio.Lock()
+        self._write: Callable[[bytes], Awaitable[None]]
+
+    async def run(self, read: Callable[[], Awaitable[bytes]], write: Callable[[bytes], Awaitable[None]]) -> BuildResult:
+        """Builds over a connection to a builder, and raises the errors of `Images.build`.
+
+        Args:
+            read: returns the next bytes, or none at the end.
+            write: sends bytes, or raises `ConnectionError`.
+        """
+        self._write = write
         try:
-            session.send_json(protocol.REQUEST, request)
-            while True:
-                kind, content = session.receive()
-                if kind == protocol.EVENT and on_event is not None:
-                    on_event(parse_event(protocol.parse_json(content)))
-                elif kind == protocol.NEED:
-                    for directory, entry in _requested_files(protocol.parse_json(content), listings):
-                        _send_file(session, directory, entry)
-                elif kind == protocol.RESULT:
-                    return BuildResult(parse_image_id(protocol.parse_json(content)))
-                elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE) and local.agents:
-                    agents.received(kind, content)
-                elif kind == protocol.FAILURE:
-                    raise _failure(protocol.parse_json(content), what)
+            async with first_error_group() as group:
+                # Frames are read during an upload, because the builder may stop reading and say why.
+                needs: asyncio.Queue[tuple[str, list[int] | None]] = asyncio.Queue(len(self._unsent))
+                uploading = group.create_task(self._upload(needs))
+                agents = SshAgentProxy(self._source, self._send, group)
+                try:
+                    return await self._receive(read, needs, agents)
+                finally:
+                    uploading.cancel()
+                    agents.close()
         except SessionBroken as error:
-            raise Unavailable(what, str(error), "check the orchd log on the node") from error
-        finally:
-            agents.close()
+            raise Unavailable(self._what, str(error), "check the orchd log on the node") from error
+
+    async def _receive(
+        self,
+        read: Callable[[], Awaitable[bytes]],
+        needs: asyncio.Queue[tuple[str, list[int] | None]],
+        agents: SshAgentProxy,
+    ) -> BuildResult:
+        buffer = bytearray()
+        while data := await read():
+            buffer += data
+            for kind, content in protocol.take_frames(buffer):
+                if kind == protocol.EVENT:
+                    await self._report(_parse_event(protocol.parse_json(content)))
+                elif kind == protocol.NEED:
+                    needs.put_nowait(self._requested_files(protocol.parse_json(content)))
+                elif kind == protocol.QUESTION:
+                    answer = await self._answer(protocol.parse_json(content))
+                    await self._send(protocol.frame(protocol.ANSWER, protocol.encode_json(answer)))
+                elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE):
+                    await agents.received(kind, content)
+                elif kind == protocol.RESULT:
+                    return _parse_result(protocol.parse_json(content))
+                elif kind == protocol.FAILURE:
+                    raise self._failure(protocol.parse_json(content))
+        raise SessionBroken("the peer closed the connection")
+
+    async def _send(self, frames: bytes) -> None:
+        async with self._writing:
+            with suppress(ConnectionError):  # what the builder has sent says why
+                await self._write(frames)
+
+    async def _report(self, event: BuildEvent) -> None:
+        handled = self._on_event(event) if self._on_event else None
+        if inspect.isawaitable(handled):
+            await handled
+
+    async def _upload(self, needs: asyncio.Queue[tuple[str, list[int] | None]]) -> None:
+        await self._send(protocol.frame(protocol.REQUEST, protocol.encode_json(self._request)))
+        for listings in ("context", "folders"):  # they can be large, and a build can take hours
+            self._request.pop(listings, None)
+        while True:
+            context, positions = await needs.get()
+            if positions is not None:
+                await self._send_files(self._source.files(context, positions))
+                continue
+            if not self._request["url"]:
+                async with aclosing(self._source.archive()) as chunks:
+                    async for chunk in chunks:
+                        await self._send(protocol.frame(protocol.PART, chunk))
+            await self._send(protocol.frame(protocol.LAST))
+
+    async def _send_files(self, chunks: AsyncGenerator[bytes]) -> None:
+        frames = bytearray()  # small files share a write
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                frames += protocol.frame(protocol.PART if chunk else protocol.LAST, chunk)
+                if len(frames) >= defaults.RELAY_CHUNK_BYTES:
+                    await self._send(bytes(frames))
+                    frames.clear()
+        await self._send(bytes(frames))
+
+    def _requested_files(self, need: object) -> tuple[str, list[int] | None]:
+        """Returns the context and the positions that the node requests. Only listed regular files are sent."""
+        match need:
+            case [str(context), list(positions)] if context in self._unsent:
+                entries = self._unsent.pop(context)
+                if entries is None:
+                    return context, None
+                if all(_is_file(entries, position) for position in positions):
+                    return context, positions
+        raise SessionBroken("the node requested a file that is not in the build context")
+
+    async def _answer(self, question: object) -> object:
+        match question:
+            case [protocol.SECRET, str(name)]:
+                secret = await self._source.secret(name)
+                return None if secret is None else b64encode(secret).decode()
+            case [protocol.LOGIN, str(registry)]:
+                login = await self._source.login(registry)
+                return None if login is None else [login.username, login.password, login.identity_token]
+            case [protocol.AGENT, str(name)]:
+                return await self._source.has_agent(name)
+        raise SessionBroken("the node sent an invalid question")
+
+    def _failure(self, fields: object) -> OrchError:
+        match fields:
+            case {"code": str(code), "message": str(message)}:
+                error = from_call_error(code, message)
+                # Clients of the classic builder compare the whole message.
+                return error if self._request.get("classic") else type(error)(self._what, message)
+        raise SessionBroken("the node sent an invalid failure")
 
 
-def _request(
-    spec: Build, stop: threading.Event | None, *, progress: bool
-) -> tuple[dict[str, object], dict[str, dict[str, Any]]]:
-    """Returns the request for the node, and the listings in it by name."""
-    request = {"version": protocol.VERSION, **encode_request(spec, progress=progress)}
-    directories = {"": spec.context, **spec.directories}
-    listings = _list_contexts(directories, spec.dockerfile_path, str(request["dockerfile"]), stop)
-    request["context"] = listings[""]
-    if spec.directories:
-        request["folders"] = {name: listings[name] for name in spec.directories}
-    return request, listings
+def _is_file(entries: Sequence[Any], position: object) -> bool:
+    return isinstance(position, int) and 0 <= position < len(entries) and stat.S_ISREG(entries[position][1])
 
 
-def _list_contexts(
-    directories: Mapping[str, str], dockerfile: str, dockerfile_text: str, stop: threading.Event | None
-) -> dict[str, dict[str, Any]]:
-    """Returns the listing of each build context, by name. The name of the main context is empty."""
-    owner = _cache_owner()
-    listings: dict[str, dict[str, Any]] = {}
-    for name, directory in directories.items():
-        if not directory:
-            listings[name] = {"folder": "", "owner": "", "entries": []}
-            continue
-        if not os.path.isdir(directory):
-            raise InvalidArgument(f"cannot build from {directory}", "no such directory", "correct the path")
-        rules = read_ignore_rules(directory, os.path.join(directory, "Dockerfile") if name else dockerfile)
-        patterns = copied_patterns(dockerfile_text, name) if name else None
-        used = UsedPaths(directory, patterns) if patterns else None
-        listings[name] = {"folder": directory, "owner": owner, "entries": list_directory(directory, rules, used, stop)}
-    return listings
-
-
-def _requested_files(request: object, listings: Mapping[str, dict[str, Any]]) -> list[tuple[str, Entry]]:
-    """Returns the directory and entry of each file that the node requests. Only listed regular files are sent."""
-    match request:
-        case [str(name), list(positions)] if name in listings:
-            entries = listings[name]["entries"]
-            if all(isinstance(at, int) and 0 <= at < len(entries) and stat.S_ISREG(entries[at][1]) for at in positions):
-                return [(listings[name]["folder"], entries[at]) for at in positions]
-    raise SessionBroken("the node requested a file that is not in the build context")
-
-
-def parse_event(fields: object) -> BuildEvent:
-    """Returns the validated event of an EVENT frame."""
+def _parse_event(fields: object) -> BuildEvent:
     match fields:
         case [str(kind), int(step), str(text), int(elapsed_s) | float(elapsed_s)]:
             known = next((each for each in BuildEventKind if each.value == kind), BuildEventKind.NOTE)
@@ -117,58 +170,9 @@ def parse_event(fields: object) -> BuildEvent:
     raise SessionBroken("the node sent an invalid event")
 
 
-def _failure(fields: object, what: str) -> OrchError:
-    match fields:
-        case {"code": str(code), "message": str(message)}:
-            error_type = type(from_call_error(code, ""))
-            return error_type(what, message)
-    raise SessionBroken("the node sent an invalid failure")
-
-
-def parse_image_id(result: object) -> str:
-    """Returns the validated image ID. Scripts pass it on to other commands, through --iidfile or standard output."""
+def _parse_result(result: object) -> BuildResult:
+    """Validates the image ID. Scripts pass it on to other commands, through --iidfile or standard output."""
     match result:
         case {"id": str(found)} if found.startswith("sha256:") and found.isascii() and found[7:].isalnum():
-            return found
+            return BuildResult(found)
     raise SessionBroken("the node sent an invalid image ID")
-
-
-def _send_file(session: BuildSession, directory: str, entry: Entry) -> None:
-    path = f"{directory}/{entry[0]}"
-    try:
-        descriptor = os.open(path, _READ_FLAGS)
-        try:
-            data = os.read(descriptor, protocol.PART_BYTES)
-            while len(data) == protocol.PART_BYTES:
-                session.send(protocol.PART, data)
-                data = os.read(descriptor, protocol.PART_BYTES)
-            session.send(protocol.LAST, data)
-        finally:
-            os.close(descriptor)
-    except OSError as error:
-        why = error.strerror or str(error)
-        raise InvalidArgument(f"cannot read {path}", why, "fix it, or exclude it in .dockerignore") from error
-
-
-def _cache_owner() -> str:
-    """Returns the per-user secret that keys the node's cache of build contexts. An empty string disables the cache."""
-    base = os.environ.get("XDG_CACHE_HOME", "") or os.path.join(os.path.expanduser("~"), ".cache")
-    path = os.path.join(base, "orch", "builder-id")
-    try:
-        with open(path, encoding="ascii") as stream:
-            return stream.read(64)
-    except FileNotFoundError:
-        return _create_cache_owner(path)
-    except (OSError, ValueError):
-        return ""
-
-
-def _create_cache_owner(path: str) -> str:
-    secret = os.urandom(32).hex()
-    try:
-        os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
-            stream.write(secret)
-    except OSError:  # a concurrent build created it first, or the directory is not writable
-        return ""
-    return secret

@@ -6,22 +6,25 @@ import asyncio
 import os
 import socket
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
-from orch._builds import session
+from orch._builds.local_source import local_source
+from orch._builds.request import encode_request
+from orch._builds.session import ClientSession, OnEvent
+from orch._builds.source import BuildSource
+from orch._builds.used_registries import used_registries
 from orch._connection.connection import Connection
 from orch._connection.contexts import Context
 from orch._connection.targets import find_target
 from orch._node_stream import node_stream
 from orch_model.builds.events import BuildEvent
-from orch_model.builds.session import SOCKET_NAME, BuildSession, SessionBroken
+from orch_model.builds.session import PART_BYTES, SOCKET_NAME
 from orch_model.builds.spec import Build, BuildResult
-from orch_proto import defaults
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall
-from orch_rpc.errors import OrchError
+from orch_rpc.errors import Cancelled, OrchError
 
 _OUTCOME_WAIT_S: Final = 2.0
 
@@ -42,89 +45,80 @@ async def build_locally(
     Raises:
         OrchError: as in `Images.build`.
     """
+    builder = connect_builder(host)
+    if builder is None:
+        return None
+    with builder:
+        async with local_source(build) as source:
+            request = await encode_request(build, source, progress=on_event is not None)
+            return await run_on_socket(builder, request, source, on_event)
+
+
+def connect_builder(host: str | Context) -> socket.socket | None:
+    """Returns a connection to this machine's builder, or None if `host` is remote or no builder listens."""
     manager_socket = find_target(host)
     if not isinstance(manager_socket, str) or sys.platform == "win32":
         return None
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as builder:
-        builder.settimeout(0)
-        try:
-            builder.connect(os.path.join(os.path.dirname(manager_socket), SOCKET_NAME))
-        except OSError:
-            return None
-        builder.settimeout(None)
-        return await _run_session(builder, build, on_event, lambda _registries: None)
-
-
-async def build_through_manager(
-    connection: Connection, build: Build, node: str, on_event: Callable[[BuildEvent], object] | None
-) -> BuildResult:
-    """Builds an image on a node, by default the manager's."""
-    ours, theirs = socket.socketpair()
-    call = ImageBuildCall(name=build.image or next(iter(build.tags), ""))
-    reader, writer = await asyncio.open_connection(sock=theirs)
-
-    async def relay() -> None:
-        # The session completes `call` before it sends its first byte.
-        if not (first := await reader.read(defaults.RELAY_CHUNK_BYTES)):
-            return
-        action = f"build the image {build.image}".rstrip()
-        async with node_stream(connection, RelayCall(image_build=call), action, node) as stream:
-
-            async def send(data: bytes) -> None:
-                await stream.accepted()
-                with suppress(ConnectionError):  # the session has ended, and reports why
-                    while data:
-                        await stream.write(data)
-                        data = await reader.read(defaults.RELAY_CHUNK_BYTES)
-
-            stream.feed(send(first))
-            with suppress(ConnectionError):
-                async for output in stream:
-                    writer.write(output.data)
-                    await writer.drain()
-
-    relaying = asyncio.create_task(relay())
-    relaying.add_done_callback(lambda _: writer.close())
+    builder = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    builder.settimeout(0)
     try:
-        with ours:
-            result = await _run_session(ours, build, on_event, call.registries.extend)
-    except OrchError as error:
-        await asyncio.wait([relaying], timeout=_OUTCOME_WAIT_S)
-        if isinstance(error.__cause__, SessionBroken) and relaying.done():
-            relaying.result()  # the relay's error says why the session broke
-        raise
-    else:
-        # Hanging up before the node has ended the call would record the build as cancelled.
-        await asyncio.wait([relaying], timeout=_OUTCOME_WAIT_S)
-        return result
-    finally:
-        relaying.cancel()
-        await asyncio.gather(relaying, return_exceptions=True)
+        builder.connect(os.path.join(os.path.dirname(manager_socket), SOCKET_NAME))
+    except OSError:
+        builder.close()
+        return None
+    return builder
 
 
-async def _run_session(
-    builder: socket.socket,
-    build: Build,
-    on_event: Callable[[BuildEvent], object] | None,
-    on_registries: Callable[[list[str]], object],
+async def run_on_socket(
+    builder: socket.socket, request: dict[str, Any], source: BuildSource, on_event: OnEvent
 ) -> BuildResult:
-    """Runs the session in a thread, because it reads files. Cancelling ends the thread, and with it the build."""
+    """Runs a request over a non-blocking socket. Closing the socket ends the build."""
     loop = asyncio.get_running_loop()
-    stop = threading.Event()
 
-    async def deliver(event: BuildEvent) -> None:
-        if on_event and not stop.is_set():
-            on_event(event)
+    async def read() -> bytes:
+        await asyncio.sleep(0)  # sock_recv does not yield while the builder keeps sending
+        try:
+            return await loop.sock_recv(builder, PART_BYTES)
+        except ConnectionError:
+            return b""
 
-    def forward(event: BuildEvent) -> None:
-        asyncio.run_coroutine_threadsafe(deliver(event), loop).result()
+    return await ClientSession(request, source, on_event).run(read, partial(loop.sock_sendall, builder))
 
-    arguments = BuildSession(builder), build, forward if on_event else None, on_registries, stop
-    running = loop.run_in_executor(None, session.build, *arguments)
-    try:
-        return await asyncio.shield(running)
-    finally:
-        stop.set()
-        with suppress(OSError):
-            builder.shutdown(socket.SHUT_RDWR)
-        await asyncio.gather(running, return_exceptions=True)
+
+async def run_through_manager(
+    connection: Connection, node: str, request: dict[str, Any], source: BuildSource, on_event: OnEvent
+) -> BuildResult:
+    """Runs a request on a node, by default the manager's."""
+    name = next(iter(request["names"]), "")
+    call = ImageBuildCall(name=name, registries=await asyncio.to_thread(used_registries, request))
+    async with node_stream(connection, RelayCall(image_build=call), f"build the image {name}".rstrip(), node) as stream:
+        has_ended = False
+
+        async def read() -> bytes:
+            nonlocal has_ended
+            while not has_ended:
+                output = await stream.receive()
+                has_ended = output.HasField("result")
+                if output.data:
+                    return output.data
+            return b""
+
+        async def write(data: bytes) -> None:
+            await stream.accepted()
+            with suppress(Cancelled):  # the call has ended, and `read` says why
+                await stream.write(data)
+
+        async def await_outcome() -> None:
+            """Hanging up before the node has ended the call would record the build as cancelled."""
+            with suppress(OrchError, TimeoutError):
+                async with asyncio.timeout(_OUTCOME_WAIT_S):
+                    while await read():
+                        pass
+
+        try:
+            result = await ClientSession(request, source, on_event).run(read, write)
+        except OrchError:
+            await await_outcome()
+            raise
+        await await_outcome()
+        return result

@@ -14,7 +14,7 @@ from orch_model.builds.file_patterns import component_regex
 
 _PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
 #: A variable, a quote or another escape character can hide a reference to a context.
-_INDIRECT = re.compile(r"^\s*FROM\s.*[$\"'\\]|--(?:from|mount)=\S*[$\"'\\]|`\s*$", re.IGNORECASE | re.MULTILINE)
+_INDIRECT = re.compile(r"^\s*FROM\s.*[$\"'\\]|\s--(?:from|mount)=\S*[$\"'\\]|`\s*$", re.IGNORECASE | re.MULTILINE)
 #: The limit that Linux applies to one lookup; see path_resolution(7).
 _LINKS_MAX = 40
 

@@ -7,8 +7,10 @@ registry, the node has to use its own credentials.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import re
-from collections.abc import Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
 
 from orch._builds.used_paths import joined_lines
@@ -16,12 +18,15 @@ from orch_model.builds.expand import expand, split_words
 from orch_model.images.registries import registry_of
 
 _SOURCE = re.compile(r"[-,=]from=([^,]+)")
+#: The gateway scans the Dockerfiles of its clients, and variables can multiply a text. No image name is this long.
+_VALUE_CHARACTERS_MAX = 512
+_EXPANSIONS_MAX = 10_000
 
 
 def used_registries(request: Mapping[str, Any]) -> list[str]:
     """Returns the registries of the images that an encoded build request names."""
     image_contexts = request.get("images", {})
-    context_names = {*image_contexts, *request.get("folders", ())}
+    context_names = {*image_contexts, *request.get("folders", ()), *request.get("urls", ())}
     # A named context takes the place of the image with that name.
     images = set(_images(request["dockerfile"], request.get("build_args", {}))) - context_names
     images.update(image_contexts.values(), request.get("cache_from", ()))
@@ -30,8 +35,16 @@ def used_registries(request: Mapping[str, Any]) -> list[str]:
 
 def _images(dockerfile: str, build_args: Mapping[str, str]) -> Iterator[str]:
     """Yields the sources of FROM and ``from=`` that are not stages."""
-    global_args = variables = dict(build_args)  # An ARG before the first FROM is global.
+    global_args = {name: value[:_VALUE_CHARACTERS_MAX] for name, value in build_args.items()}
+    variables: MutableMapping[str, str] = global_args  # An ARG before the first FROM is global.
     stages = {"scratch"}
+    expansions = itertools.count()
+
+    def expanded(word: str, values: Mapping[str, str]) -> str:
+        if len(word) > _VALUE_CHARACTERS_MAX or next(expansions) > _EXPANSIONS_MAX:
+            return ""
+        return expand(word, values)[:_VALUE_CHARACTERS_MAX]
+
     for line in joined_lines(dockerfile).splitlines():
         with contextlib.suppress(ValueError):  # the node reports invalid instructions
             keyword, *words = split_words(line)
@@ -40,14 +53,14 @@ def _images(dockerfile: str, build_args: Mapping[str, str]) -> Iterator[str]:
                 case "ARG":
                     for name, has_default, default in (word.partition("=") for word in words):
                         if has_default and name not in build_args:
-                            variables[name] = expand(default, variables)
+                            variables[name] = expanded(default, variables)
                 case "FROM":
                     base, *alias = words[len(flags) :]
-                    image = expand(base, global_args)
-                    if image.lower() not in stages:
+                    image = expanded(base, global_args)
+                    if image and image.lower() not in stages:
                         yield image
                     stages.update(name.lower() for name in alias[1:])
-                    variables = dict(global_args)
+                    variables = ChainMap({}, global_args)
                 case "COPY" | "RUN":
-                    sources = (source for flag in flags for source in _SOURCE.findall(expand(flag, variables)))
+                    sources = (source for flag in flags for source in _SOURCE.findall(expanded(flag, variables)))
                     yield from (source for source in sources if source.lower() not in stages and not source.isdigit())

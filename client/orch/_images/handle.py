@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import BinaryIO
 
-from orch._builds.transports import build_locally, build_through_manager
+from orch._builds.local_source import local_source
+from orch._builds.request import encode_request
+from orch._builds.source import BuildSource
+from orch._builds.transports import connect_builder, run_on_socket, run_through_manager
 from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
-from orch._images.classic_build import build_archive
 from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_of
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
@@ -279,14 +281,21 @@ class Images:
     # ---- builds --------------------------------------------------------------------------------------
 
     async def build(
-        self, build: Build, *, node: str = "", on_event: Callable[[BuildEvent], object] | None = None
+        self,
+        build: Build,
+        *,
+        source: BuildSource | None = None,
+        node: str = "",
+        on_event: Callable[[BuildEvent], object] | None = None,
     ) -> BuildResult:
-        """Builds an image on a node from files on this machine. Cancelling stops the build.
+        """Builds an image on a node. Cancelling stops the build.
 
         Args:
             build: what to build, such as ``Build("./web", image="web:1")``.
+            source: supplies the Dockerfile, contexts, secrets, SSH agents and logins. The default reads this machine.
             node: the node. The default is the manager's, or else the first that meets the team's constraints.
             on_event: receives the progress and the output of the steps. An error does not include that output.
+                If it returns an awaitable, the build waits for that.
 
         Raises:
             InvalidArgument: a local input, such as the context or the Dockerfile, is unusable.
@@ -296,22 +305,13 @@ class Images:
             Unavailable: the connection to the builder was lost.
         """
         socket = "" if node else self._connection.local_socket
-        if socket and (result := await build_locally(build, socket, on_event=on_event)):
-            return result
-        return await build_through_manager(self._connection, build, node, on_event)
-
-    def build_archive(
-        self, build: Build, archive: AsyncIterable[bytes], *, logins: Sequence[calls.RegistryLogin] = (), node: str = ""
-    ) -> AsyncGenerator[BuildEvent | str]:
-        """Builds as Docker's classic builder does. Yields the events and then the image ID. Closing stops the build.
-
-        Args:
-            build: the names and options. The Dockerfile is a path in the context. No local file is read.
-            archive: the chunks of the context's tar archive, unless `build.context` is a URL for the node to fetch.
-            logins: credentials for base images, which take precedence over the cluster's.
-            node: as in `build`, which also lists the errors.
-        """
-        return build_archive(self._connection, build, archive, logins, node)
+        async with nullcontext(source) if source else local_source(build) as opened:
+            request = await encode_request(build, opened, progress=on_event is not None)
+            builder = connect_builder(socket) if socket else None
+            if builder is None:
+                return await run_through_manager(self._connection, node, request, opened, on_event)
+            with builder:
+                return await run_on_socket(builder, request, opened, on_event)
 
     async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
         """Returns the builds that `build_and_deliver` would run."""

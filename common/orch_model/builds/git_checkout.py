@@ -36,6 +36,11 @@ class GitSource:
     directory: str
 
 
+def keeps_git_directory(build_args: Mapping[str, str]) -> bool:
+    """Returns whether a repository that is a build context keeps its ``.git``."""
+    return build_args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR") in ("1", "true")
+
+
 def without_credentials(url: str) -> str:
     """Returns the URL without a user name, password or token, for messages."""
     return re.sub(r"^(https?://)[^/]*@", r"\1", url)

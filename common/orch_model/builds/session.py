@@ -9,7 +9,10 @@ payload. Frames are sent in this order:
     node    EVENT            JSON: progress, any number of times
     node    RESULT, FAILURE  JSON: the image or the error; this ends the stream
 
-A classic build, which serves Docker's clients, has no listing. After NEED, its client sends the context as one archive.
+A main context without a listing is a URL, or else the client sends it after NEED as one archive.
+
+The node asks for a secret, a login or the presence of an SSH agent when it needs one. It sends a QUESTION, which is the
+JSON `[topic, name]`, and waits for the ANSWER before it asks again. Clients of 0.1.0 put all three in their request.
 
 During the build, the node may open connections to the client's SSH agent. AGENT_OPEN, AGENT_DATA and AGENT_CLOSE travel
 in both directions and start with a four-byte connection number. The build is cancelled if the client disconnects.
@@ -20,17 +23,28 @@ Both sides validate what they receive.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from socket import socket
-from typing import Any
+from typing import Any, Final
 
-VERSION = 1
+VERSION = 2
+#: The fields of a request in version 1. Its nodes ignore all others.
+_VERSION_1_FIELDS = frozenset({
+    "names", "file", "dockerfile", "classic", "url", "context", "folders", "images", "progress", "build_args", "labels",
+    "target", "platform", "no_cache", "no_cache_stages", "cache_from", "pull", "network", "hosts", "shm_bytes",
+    "ulimits", "allow",
+})  # fmt: skip
 #: Located in the same directory as the manager's socket.
 SOCKET_NAME = "build.sock"
 
 REQUEST, NEED, PART, LAST = b"W", b"N", b"P", b"L"
 EVENT, RESULT, FAILURE = b"E", b"R", b"F"
 AGENT_OPEN, AGENT_DATA, AGENT_CLOSE = b"O", b"D", b"C"
+QUESTION, ANSWER = b"Q", b"A"
+#: The topics of a question. The answers are Base64, `[user name, password, identity token]` and a Boolean, or null.
+SECRET: Final = "secret"  # noqa: S105 -- the name of a topic
+LOGIN: Final = "login"
+AGENT: Final = "agent"
 
 #: Maximum amount of file content per frame.
 PART_BYTES = 1024 * 1024
@@ -40,6 +54,11 @@ ENTRIES_MAX = 200_000
 #: Maximum total size of the files in a build's contexts.
 CONTEXT_BYTES_MAX = 4 * 1024**3
 DOCKERFILE_BYTES_MAX = 1024 * 1024
+IGNORE_BYTES_MAX = 1024 * 1024
+#: A file modified this recently could change again with the same timestamps, so the next build sends it again.
+RECENT_CHANGE_NS = 2_000_000_000
+AGENT_CONNECTIONS_MAX = 32
+AGENT_NUMBER_BYTES = 4
 
 _HEADER_BYTES = 5
 
@@ -141,6 +160,11 @@ class FailureFinder:
                 self.failure = parse_json(bytes(buffer[_HEADER_BYTES:end]))
             self._skipped_bytes = max(end - len(buffer), 0)
             del buffer[:end]
+
+
+def lowest_version(fields: Iterable[str]) -> int:
+    """Returns the version for a request with these fields. An old node then refuses only what it would ignore."""
+    return 1 if _VERSION_1_FIELDS.issuperset(fields) else VERSION
 
 
 def frame(kind: bytes, content: bytes = b"") -> bytes:

@@ -12,7 +12,7 @@ IMAGE = "docker-image://"
 #: The fields of `Build` that are sent to the node unchanged.
 _OPTIONS = (
     "build_args", "labels", "target", "network", "no_cache", "no_cache_stages", "cache_from", "cache_to", "pull",
-    "push", "hosts", "shm_bytes", "ulimits", "allow",
+    "push", "hosts", "shm_bytes", "ulimits", "allow", "classic",
 )  # fmt: skip
 
 
@@ -74,6 +74,8 @@ class Build:
     ulimits: Mapping[str, Sequence[int]] = field(default_factory=dict)
     #: Entitlements. ``security.insecure`` permits ``RUN --security=insecure``, for administrators only.
     allow: Sequence[str] = ()
+    #: Whether to number, cache and report steps as Docker's classic builder does.
+    classic: bool = False
 
     @property
     def options(self) -> dict[str, object]:

@@ -79,7 +79,7 @@ def test_trim_removes_leftovers_of_killed_builds(store: ImageStore, tmp_path: Pa
     left = tmp_path / "orch-tmp-left"
     left.mkdir()
     (left / "s").write_text("geheim")
-    with secret_files.open_secrets({"s": b"geheim"}, tmp_path):
+    with secret_files.open_secrets({"s": b"geheim"}.get, tmp_path):
         [held] = [path for path in tmp_path.glob("orch-tmp-*") if path != left]
         left.mkdir(exist_ok=True)
         BuildCache(store, tmp_path).trim()
@@ -103,7 +103,7 @@ def test_container_id_identifies_its_build_process() -> None:
 
 def test_secrets_fit_into_the_private_directory_of_a_build(tmp_path: Path) -> None:
     """A confined build keeps its secrets below the one directory that it sees, without waiting for its own lock."""
-    with secret_files.private_directory(tmp_path) as own, secret_files.open_secrets({"s": b"x"}, own) as secrets:
+    with secret_files.private_directory(tmp_path) as own, secret_files.open_secrets({"s": b"x"}.get, own) as secrets:
         secret_files.sweep(tmp_path)
         secret_files.sweep(own)
         assert list(own.iterdir()) == [secrets.directory]

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from building import request_of
 from orch import InvalidArgument
 from orch._builds.inputs import local_inputs
-from orch._builds.request import encode_request
 from orch_cli.commands.image import build as command
 from orch_cli.commands.image.build import configure
 from orch_cli.errors import CliError, UsageError
@@ -49,18 +49,18 @@ def test_dockerfile_from_any_path_or_stdin(tmp_path: Path, monkeypatch: pytest.M
         "context/in/Dockerfile": ("in/Dockerfile", "FROM two\n"),
         "in/Dockerfile": ("in/Dockerfile", "FROM two\n"),
     }.items():
-        sent = encode_request(parse_request("context", "-f", path), progress=False)
+        sent = request_of(parse_request("context", "-f", path))
         assert (sent["file"], sent["dockerfile"]) == reported
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"FROM other\n")))
-    assert encode_request(parse_request("context", "-f", "-"), progress=False)["dockerfile"] == "FROM other\n"
+    assert request_of(parse_request("context", "-f", "-"))["dockerfile"] == "FROM other\n"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"FROM alone\n")))
     exclusive = parse_request("-")
-    assert (exclusive.context, encode_request(exclusive, progress=False)["dockerfile"]) == ("", "FROM alone\n")
+    assert (exclusive.context, request_of(exclusive)["dockerfile"]) == ("", "FROM alone\n")
     with pytest.raises(UsageError):
         parse_request("-", "-f", "Dockerfile")
     for missing in ("none", "context"):
         with pytest.raises(InvalidArgument):
-            encode_request(parse_request("context", "-f", missing), progress=False)
+            request_of(parse_request("context", "-f", missing))
 
 
 def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:

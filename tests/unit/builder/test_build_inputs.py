@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from building import request_of
 from orch import InvalidArgument
 from orch._builds.inputs import local_inputs
-from orch._builds.request import encode_request
 from orch_model.builds.spec import Build
 from unit.compose.loading import load
 
@@ -31,7 +31,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
     url = f"{serving_git}/.git"
     build = build_of(f"{{context: '{url}#v1:app', dockerfile: Other, additional_contexts: {{all: '{url}'}}}}")
     with local_inputs(build) as local:
-        assert encode_request(local, progress=False)["dockerfile"] == "FROM scratch\n"
+        assert request_of(local)["dockerfile"] == "FROM scratch\n"
         assert sorted(path.name for path in Path(local.directories["all"]).iterdir()) == ["Dockerfile", "app", "out"]
     assert not Path(local.context).exists()
     for fragment, message in {"#none": "git says", "#v1:out": "out is not in", "": "Dockerfile is not in"}.items():

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from building import build_over
 from orch import BuildEvent, BuildEventKind, FailedPrecondition, InvalidArgument
-from orch._builds import session as client
 from orch._builds.listing import list_directory, read_ignore_rules
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
@@ -29,16 +29,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="la
 
 
 class CountingSession(BuildSession):
-    """A session that records which files were sent."""
+    """A session that records which files it has received."""
 
     def __init__(self, connection: socket.socket) -> None:
         super().__init__(connection)
         self.files: list[bytes] = []
+        self._file = b""
 
-    def send(self, kind: bytes, content: bytes = b"") -> None:
+    def receive(self) -> tuple[bytes, bytes]:
+        kind, content = super().receive()
+        if kind in (protocol.PART, protocol.LAST):
+            self._file += content
         if kind == protocol.LAST:
-            self.files.append(content)
-        super().send(kind, content)
+            self.files.append(self._file)
+            self._file = b""
+        return kind, content
 
 
 class Node:
@@ -60,15 +65,15 @@ class Node:
     def build(self, dockerfile: str, **options: object) -> list[str]:
         """Builds and returns the paths of the image's files."""
         ours, theirs = socket.socketpair()
-        serving = threading.Thread(target=self._serve, args=(theirs,))
+        session = CountingSession(theirs)
+        serving = threading.Thread(target=self._serve, args=(theirs, session))
         serving.start()
-        session = CountingSession(ours)
         self.events.clear()
         try:
             with ours:
                 directory = "" if options.pop("no_directory", False) else str(self.directory)
                 requested = Build(directory, inline=dockerfile, **options)  # type: ignore[arg-type]
-                image = client.build(session, requested, self.events.append).image_id
+                image = build_over(ours, requested, self.events.append).image_id
         finally:
             serving.join(20)
             self.sent = session.files
@@ -77,8 +82,7 @@ class Node:
         self.tree = MergedTree(store.lower_dirs(store.resolve(image)))
         return [node.path for node in self.tree.walk(self.tree.root()) if not node.is_directory]
 
-    def _serve(self, connection: socket.socket) -> None:
-        session = BuildSession(connection)
+    def _serve(self, connection: socket.socket, session: BuildSession) -> None:
         with connection:
             try:
                 build_session.serve(session, self.place, self.directory.parent, lambda: None)
@@ -95,7 +99,7 @@ class Node:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     """A node without images. All files count as old enough for their timestamps to be trusted."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("orch._builds.listing._RECENT_CHANGE_NS", -(10**12))
+    monkeypatch.setattr("orch._builds.listing.RECENT_CHANGE_NS", -(10**12))
     return Node(tmp_path)
 
 
@@ -126,7 +130,7 @@ def test_only_changed_files_are_uploaded(node: Node) -> None:
 
 def test_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file can change twice within one clock tick, so recent timestamps cannot be trusted."""
-    monkeypatch.setattr("orch._builds.listing._RECENT_CHANGE_NS", 10**12)
+    monkeypatch.setattr("orch._builds.listing.RECENT_CHANGE_NS", 10**12)
     node.write(a="A")
     node.build(ALL)
     node.build(ALL)

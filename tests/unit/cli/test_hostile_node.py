@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from building import build_over
 from orch import Unavailable
-from orch._builds.session import build
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
 from orch_model.builds import session
@@ -97,6 +97,7 @@ def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) ->
         (session.RESULT, {"id": "--privileged other"}),
         (session.EVENT, ["done", 1, "", "soon"]),
         (session.FAILURE, []),
+        (session.QUESTION, ["file", "../key"]),
     ],
 )
 def test_build_rejects_invalid_responses(
@@ -112,8 +113,9 @@ def test_build_rejects_invalid_responses(
         session.BuildSession(node).send_json(kind, response)
         node.shutdown(socket.SHUT_WR)
         with pytest.raises(Unavailable) as caught:
-            build(session.BuildSession(client), Build(context=str(context)), lambda _event: None)
+            build_over(client, Build(context=str(context)), lambda _event: None)
         assert caught.value.why.startswith(("the node requested", "the node sent"))
+        client.close()
         assert b"mine" not in node.recv(65536)
 
 

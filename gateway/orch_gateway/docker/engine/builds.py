@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import deque
 from collections.abc import AsyncGenerator
@@ -10,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, OrchError, Unimplemented, UserRole
+from orch import BuildEvent, BuildResult, BuildSource, InvalidArgument, OrchError, Unimplemented, UserRole
 from orch_docker.documents import Document, Json
 from orch_gateway.docker.registry_auth import build_logins
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -20,6 +21,7 @@ from orch_model.access.image_scope import tagged_name
 from orch_model.builds.events import BuildEventKind
 from orch_model.builds.spec import Build
 from orch_proto import defaults
+from orch_proto.node_pb2 import RegistryLogin
 
 _LINES: Final = {
     BuildEventKind.STARTED: "{}\n",
@@ -51,6 +53,7 @@ def _read_build(request: ApiRequest) -> Build:
     hosts = (host.partition("=" if "=" in host else ":") for host in query.getall("extrahosts", []))
     return Build(
         request.text("remote"),
+        classic=True,
         tags=[tag for tag in query.getall("t", []) if tag],
         dockerfile=request.text("dockerfile"),
         # A null value leaves the argument's default in place.
@@ -83,6 +86,47 @@ def _json(request: ApiRequest, name: str) -> Document:
         raise InvalidArgument(f"invalid {name}", "it is not valid JSON") from error
 
 
+class _RequestSource(BuildSource):
+    """The archive and the logins that a request carries. Only the builder looks into the archive."""
+
+    def __init__(self, request: ApiRequest) -> None:
+        self._body = request.http.content
+        self._logins = {login.registry: login for login in build_logins(request)}
+        self.has_credentials = bool(self._logins)
+
+    async def archive(self) -> AsyncGenerator[bytes]:
+        async for chunk in self._body.iter_chunked(defaults.RELAY_CHUNK_BYTES):
+            yield chunk
+
+    async def login(self, registry: str) -> RegistryLogin | None:
+        return self._logins.get(registry)
+
+
+async def _events(request: ApiRequest, build: Build) -> AsyncGenerator[BuildEvent | BuildResult]:
+    """Yields the events of a build, and then its result. Closing stops the build."""
+    events: asyncio.Queue[BuildEvent | None] = asyncio.Queue(1)
+
+    async def run() -> BuildResult:
+        backend = request.backend
+        try:
+            source, node_id = _RequestSource(request), await backend.node_id()
+            result = await backend.client.images.build(build, source=source, node=node_id, on_event=events.put)
+        except Exception:
+            await events.put(None)
+            raise
+        await events.put(None)
+        return result
+
+    building = asyncio.create_task(run())
+    try:
+        while event := await events.get():
+            yield event
+        yield await building
+    finally:
+        building.cancel()
+        await asyncio.gather(building, return_exceptions=True)
+
+
 async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | None]:
     """Yields Docker's messages. A failure before the first event becomes the status of the response."""
     is_quiet = request.flag("q")
@@ -90,14 +134,11 @@ async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | 
     warnings = [f"[Warning] the option {name} has no effect on orch's builder\n" for name in ignored]
     held = deque(warnings, _QUIET_LINES)
     has_started = False
-    archive = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
-    node_id = await request.backend.node_id()
-    events = request.backend.client.images.build_archive(build, archive, logins=build_logins(request), node=node_id)
     try:
-        async with aclosing(events):
+        async with aclosing(_events(request, build)) as events:
             async for event in events:
-                if isinstance(event, str):
-                    image_id = event
+                if isinstance(event, BuildResult):
+                    image_id = event.image_id
                 elif event.kind in _LINES:
                     has_started = True
                     held.append(_LINES[event.kind].format(event.text))

@@ -1,0 +1,76 @@
+"""Asks the client for a secret, a login or an SSH agent when a build needs it."""
+
+import contextlib
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from orch_builder.errors import BuildError
+from orch_builder.inputs.request import BuildRequest
+from orch_images.registry.credentials import Credentials, Login
+from orch_model.builds import session as protocol
+
+#: A credential helper may wait for the user.
+_ANSWER_TIMEOUT_S = 300
+
+
+class ClientCredentials:
+    """What a client provides on demand. Each question is asked once, and any thread may ask."""
+
+    def __init__(self, request: BuildRequest, send_json: Callable[[bytes, object], None]) -> None:
+        """Asks the client of `request` through `send_json`, which must be thread-safe."""
+        self._request = request
+        self._send_json = send_json
+        self._asking = threading.Lock()
+        self._answers: queue.Queue[bytes] = queue.Queue(1)
+        self._known: dict[tuple[str, str], Any] = {}
+
+    def secret(self, name: str) -> bytes | None:
+        """Returns a secret by ID, if the client has it."""
+        if not self._request.has_credentials:
+            return self._request.secrets.get(name)
+        content: bytes | None = self._ask(protocol.SECRET, name, bytes | None)
+        return content
+
+    def login(self, registry: str) -> Login | None:
+        """Returns the client's credentials for a registry, if it has any."""
+        if self._request.has_credentials:
+            fields = self._ask(protocol.LOGIN, registry, tuple[str, str, str] | None)
+        else:
+            fields = self._request.logins.get(registry)
+        return Login(registry, Credentials(*fields)) if fields else None
+
+    def has_agent(self, name: str) -> bool:
+        """Returns whether the client offers an SSH agent with that ID."""
+        if not self._request.has_credentials:
+            return name in self._request.ssh
+        return bool(self._ask(protocol.AGENT, name, bool))
+
+    def received(self, answer: bytes) -> None:
+        """Takes the content of an ANSWER frame. Raises `SessionBroken` if the previous one is still unused."""
+        try:
+            self._answers.put_nowait(answer)
+        except queue.Full:
+            raise protocol.SessionBroken("the client sent an answer without a question") from None
+
+    def close(self) -> None:
+        """Fails the question that waits for a client that has disconnected."""
+        with contextlib.suppress(queue.Full):
+            self._answers.put_nowait(b"")
+
+    def _ask(self, topic: str, name: str, answer_type: object) -> Any:
+        with self._asking:
+            if (topic, name) not in self._known:
+                self._send_json(protocol.QUESTION, [topic, name])
+                try:
+                    answer = protocol.parse_json(self._answers.get(timeout=_ANSWER_TIMEOUT_S))
+                    self._known[topic, name] = msgspec.convert(answer, answer_type)
+                except queue.Empty:
+                    why = f"the client did not answer within {_ANSWER_TIMEOUT_S} s"
+                    raise BuildError(f"cannot get the {topic} {name}: {why}; build again") from None
+                except (msgspec.ValidationError, UnicodeError) as error:
+                    raise BuildError(f"cannot get the {topic} {name}: the client's answer is malformed") from error
+            return self._known[topic, name]
