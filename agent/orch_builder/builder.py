@@ -19,8 +19,7 @@ from pathlib import Path
 
 from orch_builder.cache.cache_mounts import CacheMounts
 from orch_builder.containers.runner import RunSettings, StepRunner
-from orch_builder.dockerfile import metadata, mount_specs, stages
-from orch_builder.dockerfile.parser import Dockerfile, parse
+from orch_builder.dockerfile import metadata
 from orch_builder.errors import BuildError
 from orch_builder.inputs import secret_files, sources
 from orch_builder.inputs.contexts import BuildContext
@@ -37,6 +36,8 @@ from orch_images.host_platform import parse_platform
 from orch_images.model import ConfigDocument, ImageInfo, write_config
 from orch_images.reference import Reference
 from orch_images.store import ImageStore
+from orch_model.builds.dockerfile import mount_specs, stages
+from orch_model.builds.dockerfile.parser import Dockerfile, parse
 from orch_model.builds.events import Progress
 
 _NOT_LITERAL = frozenset("$\"'\\")
@@ -125,7 +126,8 @@ class Builder:
             raise BuildError(f"--network={run.network} is unknown; choose one of {', '.join(NETWORKS)}")
         args = dict(build_args or {})
         named_contexts = {name.lower(): value for name, value in (named or {}).items()}
-        plan = stages.plan(parse(dockerfile, file=file), args, named_contexts, platform)
+        parsed = parse(dockerfile, file=file)
+        plan = stages.plan(parsed, args, named_contexts, platform, node_architecture=parse_platform().architecture)
         needed = plan.needed(target)
         _check_values(plan.dockerfile, needed)
         classic_steps = sum(1 + len(stage.instructions) for stage in needed) if classic else 0

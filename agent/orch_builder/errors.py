@@ -9,19 +9,9 @@
 Each message says what failed, why, and what to do.
 """
 
+from orch_model.builds.errors import BuildError, DockerfileError
 
-class BuildError(Exception):
-    """The base class of build errors, also raised directly when no subclass applies."""
-
-
-class DockerfileError(BuildError):
-    """Raised for a Dockerfile that is invalid or uses an unsupported feature."""
-
-    def __init__(self, message: str, *, file: str = "Dockerfile", line: int = 0) -> None:
-        """Prefixes `message` with its location. `line` starts at 1."""
-        super().__init__(f"{file}:{line}: {message}" if line else f"{file}: {message}")
-        self.file = file
-        self.line = line
+__all__ = ["BuildError", "ContextError", "DockerfileError", "StageStopped", "StepFailed"]
 
 
 class ContextError(BuildError):

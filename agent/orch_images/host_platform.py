@@ -9,10 +9,8 @@ from pathlib import Path
 from orch_images.errors import InvalidReference
 from orch_images.model import ImageConfig
 from orch_kernel.private_root import outside
-from orch_model.images.platforms import ImagePlatform, normal_architecture
+from orch_model.images.platforms import PORTABLE, ImagePlatform, normal_architecture, requested_platform
 
-#: Requests an image that runs on every CPU of this architecture. Builds use it for base images.
-PORTABLE = "local"
 #: The flags in /proc/cpuinfo that each variant adds (x86-64 psABI, "Micro-architecture levels"; Linux, elf_hwcaps.rst).
 _LEVELS = {
     "amd64": {
@@ -49,10 +47,8 @@ def parse_platform(text: str = "") -> ImagePlatform:
     Raises:
         InvalidReference: the text is not a platform.
     """
-    if text.lower() in ("", PORTABLE, "linux"):
-        return ImagePlatform.of("linux", os.uname().machine)
     try:
-        return ImagePlatform.parse(text)
+        return requested_platform(text, os.uname().machine)
     except ValueError as error:
         raise InvalidReference(str(error)) from error
 

@@ -16,7 +16,6 @@ import yaml
 from google.protobuf.message import DecodeError
 
 from fuzz.mutator import encode
-from orch_builder.dockerfile import mount_specs, parser, stages
 from orch_builder.errors import BuildError
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
@@ -33,6 +32,7 @@ from orch_images.tar import compression
 from orch_images.tar.reader import TarStream
 from orch_manager.admission import validation
 from orch_model.builds import expand, file_patterns, git_checkout, session
+from orch_model.builds.dockerfile import mount_specs, parser, stages
 from orch_model.images import platforms
 from orch_model.ingress import one_line, options, passwords
 from orch_model.services import constraints
@@ -84,7 +84,7 @@ def routes(source: str) -> None:
 
 def dockerfile(source: str) -> None:
     parsed = parser.parse(source)
-    stages.plan(parsed, {}).needed(None)
+    stages.plan(parsed, {}, node_architecture="amd64").needed(None)
     for instruction in parsed.instructions:
         mount_specs.read(instruction, "/", str, BuildError)
 

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from orch_builder.dockerfile.mount_specs import MountSpec
 from orch_builder.errors import BuildError
 from orch_images import files
+from orch_model.builds.dockerfile.mount_specs import MountSpec
 
 #: The least recently used caches are evicted above this count.
 CACHES_MAX = 100

@@ -1,1 +1,1 @@
-"""Parses Dockerfiles and plans their stages, without running anything."""
+"""Evaluates the instructions and options that set an image's configuration and the modes of its files."""

@@ -5,9 +5,9 @@ from dataclasses import replace
 from functools import partial
 
 from orch_builder.dockerfile import metadata
-from orch_builder.dockerfile.parser import parse_changes
 from orch_builder.errors import DockerfileError
 from orch_images.model import ImageConfig
+from orch_model.builds.dockerfile.parser import parse_changes
 from orch_model.builds.expand import ExpansionError, expand
 
 _FILE = "--change"

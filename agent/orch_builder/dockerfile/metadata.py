@@ -4,9 +4,9 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from orch_builder.dockerfile.parser import Instruction, json_list
 from orch_builder.errors import DockerfileError
 from orch_images.model import HealthCheck, ImageConfig
+from orch_model.builds.dockerfile.parser import Instruction, json_list
 from orch_model.builds.expand import ExpansionError, expand, expand_text
 from orch_model.services.container_settings import signal_number
 from orch_support.text import is_decimal

@@ -11,10 +11,10 @@ import secrets
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from orch_builder.dockerfile.mount_specs import MountSpec
 from orch_builder.errors import BuildError
 from orch_images import files
 from orch_kernel.private_root import outside
+from orch_model.builds.dockerfile.mount_specs import MountSpec
 
 #: The same limit as for cluster secrets and in Docker.
 SECRET_BYTES_MAX = 500 * 1024

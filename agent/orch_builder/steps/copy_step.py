@@ -9,9 +9,6 @@ from pathlib import Path
 
 from orch_builder.containers.runner import Output
 from orch_builder.dockerfile import modes
-from orch_builder.dockerfile.lexer import Heredoc
-from orch_builder.dockerfile.parser import Instruction
-from orch_builder.dockerfile.stages import Stage
 from orch_builder.inputs import fetching, git_source, sources
 from orch_builder.inputs.sources import Source, SourceTree
 from orch_builder.inputs.ssh_agents import DEFAULT_AGENT
@@ -20,6 +17,9 @@ from orch_builder.steps.job import Job, PreparedStep
 from orch_builder.steps.state import StageState
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
+from orch_model.builds.dockerfile.lexer import Heredoc
+from orch_model.builds.dockerfile.parser import Instruction
+from orch_model.builds.dockerfile.stages import Stage
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:

@@ -10,8 +10,6 @@ from pathlib import Path
 
 from orch_builder.cache.cache_mounts import CacheMounts
 from orch_builder.containers.runner import Output, RunSettings, StepRunner
-from orch_builder.dockerfile.parser import Instruction
-from orch_builder.dockerfile.stages import BuildPlan, Stage
 from orch_builder.errors import BuildError
 from orch_builder.inputs.contexts import BuildContext
 from orch_builder.inputs.secret_files import SecretFiles
@@ -20,13 +18,15 @@ from orch_builder.inputs.ssh_agents import SshAgents
 from orch_builder.steps.progress import StepLog
 from orch_builder.steps.state import StageState
 from orch_images.errors import ImageError, ImageNotFound
-from orch_images.host_platform import PORTABLE
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
+from orch_model.builds.dockerfile.parser import Instruction
+from orch_model.builds.dockerfile.stages import BuildPlan, Stage
 from orch_model.builds.expand import ExpansionError, expand, expand_text
+from orch_model.images.platforms import PORTABLE
 from orch_model.images.references import unambiguous
 
 #: Pulls an image by name and platform, or raises ImageError. May return a different local name.

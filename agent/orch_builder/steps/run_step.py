@@ -10,10 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_builder.containers.runner import Output, StepCommand, StepMount
-from orch_builder.dockerfile import metadata, mount_specs, stages
-from orch_builder.dockerfile.mount_specs import MountSpec
-from orch_builder.dockerfile.parser import Instruction
-from orch_builder.dockerfile.stages import Stage
+from orch_builder.dockerfile import metadata
 from orch_builder.errors import BuildError, DockerfileError, StepFailed
 from orch_builder.inputs import sources
 from orch_builder.inputs.sources import Source
@@ -22,6 +19,10 @@ from orch_builder.steps.state import StageState
 from orch_images.errors import NotPermitted
 from orch_images.layers.merged import Attributes, LayerWriter
 from orch_images.rootfs import DEFAULT_PATH
+from orch_model.builds.dockerfile import mount_specs, stages
+from orch_model.builds.dockerfile.mount_specs import MountSpec
+from orch_model.builds.dockerfile.parser import Instruction
+from orch_model.builds.dockerfile.stages import Stage
 
 NETWORKS = ("default", "host", "none")
 #: Heredocs with a shebang line are mounted here, as in BuildKit.

@@ -12,9 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_builder.containers.runner import Output
-from orch_builder.dockerfile import metadata, parser, stages
-from orch_builder.dockerfile.parser import Instruction
-from orch_builder.dockerfile.stages import SCRATCH, Stage
+from orch_builder.dockerfile import metadata
 from orch_builder.errors import BuildError, ContextError, StageStopped, StepFailed
 from orch_builder.inputs.contexts import BuildContext
 from orch_builder.steps import copy_step, copying, reproducible, run_step
@@ -28,6 +26,9 @@ from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.model import ImageConfig, timestamp
 from orch_images.rootfs import DEFAULT_PATH
 from orch_images.step_cache import CachedStep
+from orch_model.builds.dockerfile import parser, stages
+from orch_model.builds.dockerfile.parser import Instruction
+from orch_model.builds.dockerfile.stages import SCRATCH, Stage
 from orch_model.images.platforms import can_run
 
 #: The maximum number of stages built concurrently.

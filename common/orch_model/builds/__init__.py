@@ -1,1 +1,1 @@
-"""The session protocol and the rules for build contexts, shared by both ends of a build."""
+"""The session protocol, the Dockerfile parser and the rules for build contexts, shared by both ends of a build."""

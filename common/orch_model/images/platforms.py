@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
+#: Requests an image that runs on every CPU of a node's architecture. Builds use it for base images.
+PORTABLE = "local"
 #: Other names of architectures, with the variant that they imply.
 _ALIASES = {
     "x86_64": ("amd64", ""),
@@ -74,6 +76,17 @@ class ImagePlatform:
         """Returns all platforms whose images run on this one, best first and 32-bit last."""
         narrow = _32_BIT.get(self.architecture)
         return self.with_older_variants() + (ImagePlatform(self.os, *narrow).with_older_variants() if narrow else ())
+
+
+def requested_platform(text: str, node_architecture: str) -> ImagePlatform:
+    """Returns the platform that `--platform` selects on a node. The default is its own, without optional CPU features.
+
+    Raises:
+        ValueError: the text is not a platform.
+    """
+    if text.lower() in ("", PORTABLE, "linux"):
+        return ImagePlatform.of("linux", node_architecture)
+    return ImagePlatform.parse(text)
 
 
 def normal_architecture(name: str) -> str:

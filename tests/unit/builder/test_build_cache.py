@@ -9,12 +9,12 @@ import pytest
 from orch_builder.cache.build_cache import BuildCache
 from orch_builder.cache.cache_mounts import CacheMounts
 from orch_builder.containers import step_containers
-from orch_builder.dockerfile.mount_specs import MountSpec
 from orch_builder.inputs import secret_files
 from orch_builder.inputs.contexts import BuildContextStore
 from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
+from orch_model.builds.dockerfile.mount_specs import MountSpec
 
 
 @pytest.fixture

@@ -4,10 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
-from orch_builder.dockerfile import metadata, stages
-from orch_builder.dockerfile.parser import parse
+from orch_builder.dockerfile import metadata
 from orch_builder.errors import DockerfileError
 from orch_images.model import ImageConfig
+from orch_model.builds.dockerfile import stages
+from orch_model.builds.dockerfile.parser import parse
 from orch_model.builds.expand import ExpansionError, expand
 from orch_model.builds.file_patterns import IgnoreRules, PatternError
 
@@ -33,7 +34,7 @@ def test_expansion_size_is_limited(word: str) -> None:
 
 def _applied(text: str) -> None:
     """Applies all configuration instructions, as a build does."""
-    plan = stages.plan(parse(text), {})
+    plan = stages.plan(parse(text), {}, node_architecture="amd64")
     config = ImageConfig()
     for item in plan.stages[0].instructions:
         variables = dict(entry.partition("=")[::2] for entry in config.env)

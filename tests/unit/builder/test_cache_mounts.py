@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from orch_builder.cache.cache_mounts import CacheMounts
-from orch_builder.dockerfile.mount_specs import MountSpec
+from orch_model.builds.dockerfile.mount_specs import MountSpec
 
 MEBIBYTE = 1024 * 1024
 

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_builder.dockerfile.parser import INSTRUCTIONS, Instruction, parse
 from orch_builder.errors import DockerfileError
+from orch_model.builds.dockerfile.parser import INSTRUCTIONS, Instruction, parse
 
 
 def only(text: str) -> Instruction:

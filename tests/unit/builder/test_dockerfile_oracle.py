@@ -8,8 +8,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from orch_builder.dockerfile.parser import INSTRUCTIONS, Dockerfile, Instruction, parse
 from orch_builder.errors import DockerfileError
+from orch_model.builds.dockerfile.parser import INSTRUCTIONS, Dockerfile, Instruction, parse
 from unit.builder.buildkit_oracle import Oracle, oracle
 
 pytestmark = [

@@ -8,8 +8,8 @@ import posixpath
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from orch_builder.dockerfile.parser import Instruction
-from orch_builder.errors import DockerfileError
+from orch_model.builds.dockerfile.parser import Instruction
+from orch_model.builds.errors import DockerfileError
 from orch_support.text import parse_boolean
 from orch_support.units import parse_size_bytes
 

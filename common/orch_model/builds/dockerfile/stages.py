@@ -3,12 +3,11 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from orch_builder.dockerfile import mount_specs
-from orch_builder.dockerfile.parser import Dockerfile, Instruction
-from orch_builder.errors import DockerfileError
-from orch_images.errors import InvalidReference
-from orch_images.host_platform import parse_platform
+from orch_model.builds.dockerfile import mount_specs
+from orch_model.builds.dockerfile.parser import Dockerfile, Instruction
+from orch_model.builds.errors import DockerfileError
 from orch_model.builds.expand import ExpansionError, expand
+from orch_model.images.platforms import requested_platform
 from orch_support.text import is_decimal
 
 SCRATCH = "scratch"
@@ -101,10 +100,11 @@ class BuildPlan:
         return self._find(name, self.stages[: stage.index])
 
 
-def platform_args(target: str) -> dict[str, str]:
-    """Returns the arguments that describe the target and this node (Docker's reference, Automatic platform ARGs)."""
+def platform_args(target: str, node_architecture: str) -> dict[str, str]:
+    """Returns the arguments that describe the target and the node (Docker's reference, Automatic platform ARGs)."""
     values: dict[str, str] = {}
-    for prefix, platform in (("TARGET", parse_platform(target)), ("BUILD", parse_platform())):
+    for prefix, text in (("TARGET", target), ("BUILD", "")):
+        platform = requested_platform(text, node_architecture)
         values |= {
             f"{prefix}PLATFORM": str(platform),
             f"{prefix}OS": platform.os,
@@ -117,21 +117,26 @@ def platform_args(target: str) -> dict[str, str]:
 def platform_problem(platform: str) -> str:
     """Returns why a `--platform` value is invalid, or "" if it is valid."""
     try:
-        parse_platform(platform)
-    except InvalidReference as error:
+        requested_platform(platform, "")
+    except ValueError as error:
         return str(error)
     return ""
 
 
 def plan(
-    dockerfile: Dockerfile, build_args: Mapping[str, str], named: Collection[str] = (), platform: str = ""
+    dockerfile: Dockerfile,
+    build_args: Mapping[str, str],
+    named: Collection[str] = (),
+    platform: str = "",
+    *,
+    node_architecture: str,
 ) -> BuildPlan:
     """Splits a Dockerfile into stages and expands the variables in each FROM. `named` lists the named contexts.
 
     Raises:
         DockerfileError: a FROM instruction is invalid.
     """
-    global_args: dict[str, str] = platform_args(platform)
+    global_args: dict[str, str] = platform_args(platform, node_architecture)
     stages: list[Stage] = []
     position = 0
     items = dockerfile.instructions

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orch_builder.dockerfile.lexer import Heredoc, LogicalLine, lex
-from orch_builder.errors import DockerfileError
+from orch_model.builds.dockerfile.lexer import Heredoc, LogicalLine, lex
+from orch_model.builds.errors import DockerfileError
 from orch_model.builds.expand import ExpansionError, split_words
 from orch_support.text import parse_boolean
 

@@ -1,0 +1,1 @@
+"""Parses Dockerfiles and plans their stages, without running anything."""
