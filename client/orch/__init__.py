@@ -24,7 +24,8 @@ from orch._datastore import Datastore
 from orch._deployments import Deployment, ServiceVersion, StackHold, StackRemoval
 from orch._dial_stdio import dial_stdio
 from orch._images.delivery import DeliveryResult
-from orch._images.handle import BuildStatus, Images
+from orch._images.handle import Images
+from orch._images.stack_builds import BuildStatus
 from orch._images.transfer import TransferProgress
 from orch._jobs import Job, Jobs
 from orch._local_sockets import LocalSockets

@@ -14,14 +14,17 @@ from orch._connection.notices import Notice
 from orch._registries import local_logins
 from orch._services import APPLY_TIMEOUT_S
 from orch_compose.loaded_stack import LoadedStack
+from orch_model.access.image_scope import tagged_name
 from orch_model.access.privileges import PRIVILEGED
 from orch_model.builds.spec import Build
+from orch_model.images.image_mounts import all_images
 from orch_model.limits import stack_size_problems
 from orch_proto.control_pb2 import (
     ApplyStackRequest,
     ApplyStackResponse,
     Grant,
 )
+from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -69,6 +72,13 @@ def locating_refusals(stack: LoadedStack) -> Iterator[None]:
 def not_granted(request: ApplyStackRequest) -> FailedPrecondition:
     """Returns the error for privileges that the user has declined."""
     return FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")
+
+
+def built_references(spec: StackSpec, builds: Sequence[Build]) -> list[str]:
+    """Returns the images of a stack that the builds produce, as its services spell them."""
+    built = {tagged_name(name) for build in builds for name in (build.image, *build.tags)}
+    used = {source.image for service in spec.services for source in all_images(service.task.container)}
+    return sorted(image for image in used if "@" not in image and tagged_name(image) in built)
 
 
 async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[Grant]:

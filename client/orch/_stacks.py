@@ -33,11 +33,19 @@ from orch._deployments import (
     latest_deployment,
     service_version,
 )
-from orch._images.handle import BuildStatus, Images
+from orch._images.handle import Images
+from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
 from orch._services import APPLY_TIMEOUT_S, Services
-from orch._stack_apply import apply_confirmed, apply_request, build_grants, locating_refusals, not_granted
+from orch._stack_apply import (
+    apply_confirmed,
+    apply_request,
+    build_grants,
+    built_references,
+    locating_refusals,
+    not_granted,
+)
 from orch._stack_files import load_stack
 from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
@@ -109,7 +117,7 @@ class Stacks(Objects[Stack]):
             stack: the path of a stack file, whose warnings become notices, or the result of `load_stack`.
             prune: remove the stack's services, networks, secrets and configs that are not in the file. Services of
                 inactive profiles are kept.
-            build: also build the images that already exist.
+            build: also build the images that already exist. Otherwise, those are built only if a base of theirs is.
             resolve_image: when to resolve image tags to digests.
             registry_auth: send the credentials of ``docker login`` for the stack's registries to the nodes.
             timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
@@ -131,13 +139,12 @@ class Stacks(Objects[Stack]):
         loaded = await self._loaded(stack)
         await self._refuse_renaming(loaded)
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
-        images = Images(self._connection)
-        builds = await images.needed_builds(loaded.builds, always=build)
+        builds = await plan_builds(self._connection, loaded.builds, always=build)
         if confirm is not None:
-            risky = await build_grants(self._connection, builds)
+            risky = await build_grants(self._connection, [each.build for each in builds])
             if risky and not confirm(risky):
                 raise not_granted(request)
-        await images.build_and_deliver(builds, always=True, on_progress=on_build)
+        await run_builds(self._connection, builds, Images(self._connection).build, on_build)
         spec = request.spec
         deadline_s = time.monotonic() + timeout_s
         with suppress(Unavailable):  # applying retries and reports this
@@ -258,7 +265,7 @@ class Stacks(Objects[Stack]):
         await self._refuse_renaming(loaded)
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
-        request.images_to_build.extend(each.image for each in builds)
+        request.images_to_build.extend(built_references(request.spec, builds))
         with locating_refusals(loaded), rpc_errors(f"plan the stack {request.spec.name}"):
             plan = await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
         plan.grants.extend(await build_grants(self._connection, builds))

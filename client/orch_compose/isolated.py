@@ -84,8 +84,10 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
     try:
         model = load_model([file], options, read_file)
         root = MappingView(model.root, "", report)
-        _keep_contents(root, stored)
+        missing = _keep_contents(root, stored, model.build_secrets)
         loaded = build_stack(model, text, read_file)
+        for secret in loaded.spec.secrets:
+            report.problems += missing.get(secret.annotations.name, ())
         _check_services(root, loaded.spec)
         for warning in loaded.warnings:
             if warning.cause == Cause.UNSET_VARIABLE:  # an empty string could replace a password
@@ -115,8 +117,12 @@ def _with_advice(problem: Problem) -> Problem:
     return problem._replace(hint=advice) if problem.cause == Cause.UNREADABLE_FILE else problem
 
 
-def _keep_contents(root: MappingView, stored: StackSpec) -> None:
-    """Makes the secrets and configs that come from a file or a variable refer to their stored content."""
+def _keep_contents(root: MappingView, stored: StackSpec, build_secrets: frozenset[str]) -> dict[str, list[Problem]]:
+    """Makes the secrets and configs that come from a file or a variable refer to their stored content.
+
+    Returns the errors about missing `build_secrets` by name. They apply only if a service uses such a secret too.
+    """
+    missing: dict[str, list[Problem]] = {}
     for section, noun in (("secrets", "secret"), ("configs", "config")):
         names = {item.annotations.name for item in getattr(stored, section)}
         for key, view in root.named(section):
@@ -127,10 +133,15 @@ def _keep_contents(root: MappingView, stored: StackSpec) -> None:
             if name not in names:
                 inline = "write it as content:, or " if noun == "config" else ""
                 advice = f"{inline}run `orch {noun} create {name} FILE` and declare it external, {_USE_THE_COMMAND}"
-                view.error(source, f"the stack has no stored {noun} {name}", _NO_FILES + " or variables", advice)
+                report = view.report
+                if noun == "secret" and key in build_secrets:
+                    report = Report(problems=missing.setdefault(name, []))
+                what = f"the stack has no stored {noun} {name}"
+                MappingView(view.node, view.path, report).error(source, what, _NO_FILES + " or variables", advice)
             entries = {other: node for other, node in view.node.entries.items() if other != source}
             entries["file"] = ScalarNode(_KEPT, _KEPT, view.mark(source))
             root.view(section).node.entries[key] = MapNode(entries, view.node.mark, view.node.key_marks)
+    return missing
 
 
 def _is_external(view: MappingView) -> bool:

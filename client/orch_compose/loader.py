@@ -9,6 +9,7 @@ from orch_compose import project as projects
 from orch_compose.loaded_stack import LoadedStack
 from orch_compose.predefined import listed, warn_about_ignored
 from orch_compose.project import ReadFile
+from orch_compose.service.build import build_secret_keys
 from orch_compose.service.pods import join_pods
 from orch_compose.service.relations import read_relations
 from orch_compose.service.spec import read_service
@@ -54,6 +55,8 @@ class Model(NamedTuple):
     inactive_services: tuple[str, ...]
     #: See `Report.origins`.
     origins: Mapping[Mark | None, list[Origin]]
+    #: The keys of the secrets that builds name, including the builds of inactive services.
+    build_secrets: frozenset[str]
 
 
 class LoadOptions(NamedTuple):
@@ -105,8 +108,17 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     merged, skipped = _active_services(combined, options.profiles, variables, report)
     report.raise_if_problems()
     inactive = tuple(f"{name}_{key}" for key in skipped)
+    build_secrets = build_secret_keys(MappingView(combined, "", Report()))
     return Model(
-        name, merged, options.directory, variables, tuple(report.warnings), name_source, inactive, report.origins
+        name,
+        merged,
+        options.directory,
+        variables,
+        tuple(report.warnings),
+        name_source,
+        inactive,
+        report.origins,
+        build_secrets,
     )
 
 
@@ -144,11 +156,12 @@ def build_stack(
     report = Report(warnings=list(model.warnings), origins=dict(model.origins))
     root = MappingView(model.root, "", report)
     project = projects.Project(model.name, model.directory, model.variables, read_file, report, check_only=check_only)
+    project.build_secrets = {key: Report(origins=report.origins) for key in model.build_secrets}
     networks = projects.read_networks(root, project)
     volumes = projects.read_volumes(root, project)
     secrets = projects.read_secrets(root, project)
     configs = projects.read_configs(root, project)
-    spec = StackSpec(name=model.name, secrets=secrets, configs=configs)
+    spec = StackSpec(name=model.name, configs=configs)
     builds = []
     relations = read_relations(root)
     for key, view in sorted(root.named("services"), key=lambda pair: pair[0]):
@@ -157,6 +170,7 @@ def build_stack(
         if build is not None:
             builds.append(build)
     join_pods(root, model.name, spec.services)
+    spec.secrets.extend(projects.stored_secrets(secrets, spec.services, project))
     report.raise_if_problems()
     for key in sorted(project.used_networks):
         item = project.networks[key]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.backups.policies import record_name
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import (
     CLOUD_METADATA,
@@ -25,12 +26,13 @@ from orch_model.network.features import (
     NONE,
     asks_for_encryption,
 )
+from orch_model.services.secret_variables import secret_references
 from orch_model.templates import files
 from orch_model.templates.placeholders import fill_in
 from orch_model.volumes import drivers
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
-from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
 
 DEFAULT_NETWORK: Final = "default"
@@ -66,6 +68,8 @@ class Project:
     volumes: dict[str, Definition] = field(default_factory=dict)
     secrets: dict[str, Definition] = field(default_factory=dict)
     secret_data: dict[str, bytes] = field(default_factory=dict, repr=False)
+    #: The secrets that builds name. Each has the reasons why its content is unavailable, which matter only on use.
+    build_secrets: dict[str, Report] = field(default_factory=dict)
     configs: dict[str, Definition] = field(default_factory=dict)
     #: Volumes that bind a host directory, as (path, read-only).
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
@@ -329,7 +333,9 @@ def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
     """Returns the secrets that the stack owns, including their data."""
     specs = []
     for key, view in root.named("secrets"):
-        item, data = _read_secret_or_config(view, key, project, defaults.SECRET_BYTES, ("file", "environment"))
+        item, data = _read_secret_or_config(
+            view, key, project, defaults.SECRET_BYTES, ("file", "environment"), deferred=project.build_secrets.get(key)
+        )
         project.secrets[key] = item
         if data is not None:
             project.secret_data[key] = data
@@ -341,6 +347,22 @@ def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
                 )
             )
     return specs
+
+
+def stored_secrets(
+    secrets: Sequence[SecretSpec], services: Sequence[ServiceSpec], project: Project
+) -> list[SecretSpec]:
+    """Returns the secrets without those that only builds use. Reports one that a service needs and cannot get."""
+    used = {use.secret_name for service in services for use in secret_references(service.task.container)}
+    used.update(use.name for service in services for use in route_secrets(service.endpoint.routes))
+    stored = set()
+    for key, item in project.secrets.items():
+        if key not in project.build_secrets:
+            stored.add(item.name)
+        elif item.name in used:
+            stored.add(item.name)
+            project.report.problems += project.build_secrets[key].problems
+    return [secret for secret in secrets if secret.annotations.name in stored]
 
 
 def read_configs(root: MappingView, project: Project) -> list[ConfigSpec]:
@@ -367,9 +389,18 @@ def _is_template(view: MappingView) -> bool:
 
 
 def _read_secret_or_config(
-    view: MappingView, key: str, project: Project, limit: int, sources: tuple[str, ...]
+    view: MappingView,
+    key: str,
+    project: Project,
+    limit: int,
+    sources: tuple[str, ...],
+    *,
+    deferred: Report | None = None,
 ) -> tuple[Definition, bytes | None]:
-    """Parses a secret or config. The data is None if it is external or unavailable."""
+    """Parses a secret or config. The data is None if it is external or unavailable.
+
+    If there is a `deferred` report, it receives the errors about unavailable data.
+    """
     item = _read_definition(view, key, project.stack)
     if len(item.name) > defaults.SECRET_NAME_LENGTH:
         view.error("name", f"the name {item.name!r} is too long", f"at most {defaults.SECRET_NAME_LENGTH} characters")
@@ -381,7 +412,7 @@ def _read_secret_or_config(
         what = "more than one source is given" if present else "no source is given"
         view.error(present[1] if present else "", what, "", f"set one of {', '.join(sources)} or external: true")
         return item, None
-    data = _read_source(view, present[0], project, limit)
+    data = _read_source(view, present[0], project, limit, deferred)
     if data is not None and len(data) > limit:
         view.error(
             present[0],
@@ -393,13 +424,13 @@ def _read_secret_or_config(
     return item, data
 
 
-def _read_source(view: MappingView, source: str, project: Project, limit: int) -> bytes | None:
+def _read_source(view: MappingView, source: str, project: Project, limit: int, deferred: Report | None) -> bytes | None:
     text = view.text(source, empty=True)
     if text is None:
         return None
     if source == "content":
         return text.encode()
-    unavailable = view.warn if project.check_only else view.error
+    unavailable = view.warn if project.check_only else MappingView(view.node, view.path, deferred or view.report).error
     if not text:
         unavailable(source, "the value is empty", "a deploy needs it")
     elif source == "environment":

@@ -129,6 +129,32 @@ def test_built_images_are_delivered(separate_stores: Playground, busybox: str) -
 
 
 @pytest.mark.long
+def test_an_image_is_built_on_the_new_base(separate_stores: Playground, tmp_path: Path, busybox: str) -> None:
+    """A deploy rebuilds what builds on a new image, even with ``pull``, and does not store the builds' secret."""
+    (tmp_path / "busybox").write_bytes(Path(busybox).read_bytes())
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY --chmod=755 busybox /bin/sleep\nCOPY note /\n")
+    text = f"""
+services:
+  app:
+    build: {{context: {tmp_path}, dockerfile_inline: FROM localhost:1/base, pull: true, secrets: [note]}}
+    command: [/bin/sleep, "1000000"]
+    stop_signal: KILL
+  base: {{image: "localhost:1/base", build: {tmp_path}, pull_policy: build, deploy: {{replicas: 0}}}}
+secrets: {{note: {{file: {tmp_path}/note}}}}
+"""
+    for note in ("one", "two"):
+        (tmp_path / "note").write_text(note)
+        separate_stores.deploy("layered", text)
+        separate_stores.orch("cp", "layered_app:/note", str(tmp_path / "copy"))
+        assert (tmp_path / "copy").read_text() == note
+    assert separate_stores.orch("secret", "ls", "-q").stdout == ""
+    (tmp_path / "note").unlink()
+    separate_stores.deploy("layered", text.replace("pull_policy: build, ", ""))
+    separate_stores.orch("stack", "rm", "layered")
+    separate_stores.orch("image", "prune", "--all")
+
+
+@pytest.mark.long
 def test_the_image_tagged_last_is_deployed(separate_stores: Playground, tmp_path: Path, busybox: str) -> None:
     """The latest tag wins after metadata-only, cached and remote builds, and after tags, loads and deliveries."""
     build_test_image(replace(separate_stores, folder=tmp_path), Path(busybox))  # an earlier test prunes it

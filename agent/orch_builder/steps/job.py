@@ -23,6 +23,7 @@ from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
+from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile.parser import Instruction
 from orch_model.builds.dockerfile.stages import BuildPlan, Stage
 from orch_model.builds.expand import ExpansionError, expand, expand_text
@@ -118,8 +119,15 @@ class Job:
             ImageNotFound: the image is missing and this build cannot pull.
             ImageError: the pull failed.
         """
-        name = unambiguous(name)
+        # A named context with a tag stands for every spelling of that image.
+        replacement = None if "@" in name else self.named.get(tagged_name(name).lower())
+        name = unambiguous(replacement if isinstance(replacement, str) else name)
         platform = platform or self.platform or PORTABLE
+        if name.startswith("sha256:"):  # No registry can supply an ID, not even with --pull.
+            try:
+                return select(self.store, name, platform)
+            except ImageNotFound as error:
+                return self._local_substitute(name, error)
         with self._fetching:
             if self.fetch_image is None:
                 try:

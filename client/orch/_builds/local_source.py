@@ -28,10 +28,17 @@ async def local_source(build: Build) -> AsyncIterator[BuildSource]:
     """Yields the source for the paths, Git URLs, secrets and agents that a build names.
 
     Raises:
-        InvalidArgument: a repository cannot be fetched, or a key cannot be loaded.
+        InvalidArgument: a secret is missing, a repository cannot be fetched, or a key cannot be loaded.
     """
+    require_secrets(build)
     with ExitStack() as cleanup:
         yield _LocalSource(await _in_thread(lambda stop: cleanup.enter_context(local_inputs(build, stop))))
+
+
+def require_secrets(build: Build) -> None:
+    """Raises `InvalidArgument` if the stack file names a secret for the build whose content is unavailable."""
+    if build.secret_problems:
+        raise InvalidArgument(f"cannot build {build.image}", "\n".join(build.secret_problems))
 
 
 async def _in_thread(work: Callable[[threading.Event], _T]) -> _T:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import builtins
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
 from contextlib import aclosing, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from typing import BinaryIO
 
@@ -17,24 +15,14 @@ from orch._builds.transports import connect_builder, run_on_socket, run_through_
 from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
 from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_of
+from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
-from orch._node_calls import NodeResult, ask_nodes, call_nodes
+from orch._node_calls import NodeResult, call_nodes
 from orch_model.builds.events import BuildEvent
-from orch_model.builds.spec import Build, BuildResult, sort_builds
-from orch_model.images.references import unambiguous
+from orch_model.builds.spec import Build, BuildResult
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, RelayCall
-
-
-@dataclass(frozen=True)
-class BuildStatus:
-    """Reports that one of several builds has started or ended."""
-
-    #: The build.
-    build: Build
-    #: False before its first event. True after its last one, whether or not it succeeded.
-    has_ended: bool
 
 
 class Images:
@@ -314,11 +302,12 @@ class Images:
                 return await run_on_socket(builder, request, opened, on_event)
 
     async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
-        """Returns the builds that `build_and_deliver` would run."""
-        if always:
-            return [*builds]
-        exists = await asyncio.gather(*(self._exists(build.image) for build in builds))
-        return [build for build, present in zip(builds, exists, strict=True) if build.always or not present]
+        """Returns the builds that `build_and_deliver` would run, in their order.
+
+        Raises:
+            OrchError: the Dockerfile or a secret of one of them is unusable.
+        """
+        return [each.build for each in await plan_builds(self._connection, builds, always=always)]
 
     async def build_and_deliver(
         self,
@@ -327,8 +316,9 @@ class Images:
         always: bool = False,
         on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
     ) -> None:
-        """Builds the images that no trusted node has, in the order of their dependencies, and delivers them.
+        """Builds the images that no trusted node has and all that build on them, and delivers them.
 
+        Each build follows those whose images its Dockerfile or its named contexts use, and gets exactly their images.
         A failed delivery is not an error, because the node fetches the image when a task needs it.
 
         Args:
@@ -339,24 +329,8 @@ class Images:
         Raises:
             OrchError: as in `build`.
         """
-        report = on_progress or _ignore
-        done: set[str] = set()
-        for build in sort_builds(await self.needed_builds(builds, always=always)):
-            if build.image not in done:
-                done.add(build.image)
-                report(BuildStatus(build, has_ended=False))
-                try:
-                    result = await self.build(build, on_event=on_progress)
-                finally:
-                    report(BuildStatus(build, has_ended=True))
-                await deliver(self._connection, build.image, result.image_id, "", report)
-
-    async def _exists(self, image: str) -> bool:
-        """Returns whether the image exists on a ready node that is a trusted source for its name."""
-        call = inspect_call(unambiguous(image))
-        responses = await ask_nodes(self._connection, call, f"look for the image {image}")
-        results = (each.result for each in responses)
-        return any(each.HasField("image_inspect") and not each.image_inspect.image.unconfirmed for each in results)
+        ordered = await plan_builds(self._connection, builds, always=always)
+        await run_builds(self._connection, ordered, self.build, on_progress)
 
 
 def _located(image: calls.ImageSummary, response: NodeResponse) -> calls.ImageSummary:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 
 from orch_compose.project import Project
 from orch_compose.service.container import read_hosts, read_ulimits
@@ -55,6 +56,7 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         tags=tags,
         always=always,
         secrets=_build_secrets(table, project),
+        secret_problems=_secret_problems(table, project),
         agents={name: project.path(path) if path else "" for name, path in table.pairs("ssh").items()},
         named=_build_contexts(table, root, project),
         build_args={name: value for name, value in args.items() if value is not None},
@@ -142,15 +144,32 @@ def _service_platform(service: MappingView) -> tuple[str, ...]:
     return (platform,) if platform else ()
 
 
-def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:
-    """Returns the contents of ``build.secrets``, keyed by the ID used in the Dockerfile."""
-    result = {}
+def build_secret_keys(root: MappingView) -> frozenset[str]:
+    """Returns the secrets that the builds of a file name."""
+    tables = (service.view("build") for _, service in root.named("services"))
+    return frozenset(source for table in tables for source, _ in _secret_uses(table))
+
+
+def _secret_uses(table: MappingView) -> Iterator[tuple[str, str]]:
+    """Yields the key of each secret in ``build.secrets``, and its ID in the Dockerfile."""
     for node, path in table.items("secrets"):
         source = target = node.text if isinstance(node, ScalarNode) else ""
         if isinstance(node, MapNode):
-            view = MappingView(node, path, project.report)
+            view = MappingView(node, path, table.report)
             source = view.text("source") or ""
             target = view.text("target") or source
+        yield source, target
+
+
+def _secret_problems(table: MappingView, project: Project) -> tuple[str, ...]:
+    sources = sorted({source for source, _ in _secret_uses(table)})
+    return tuple(str(problem) for source in sources for problem in project.build_secrets[source].problems)
+
+
+def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:
+    """Returns the contents of ``build.secrets``, keyed by the ID used in the Dockerfile."""
+    result = {}
+    for source, target in _secret_uses(table):
         data = project.secret_data.get(source)
         if data is None and source not in project.secrets:
             table.error(

@@ -40,6 +40,8 @@ class Build:
     inline: str = ""
     #: Data for ``RUN --mount=type=secret``, by ID.
     secrets: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    #: Why secrets of a stack file are missing from `secrets`. A build that has such a problem is refused.
+    secret_problems: Sequence[str] = ()
     #: Agent sockets or key files for ``RUN --mount=type=ssh``, by ID. An empty path means ``$SSH_AUTH_SOCK``.
     agents: Mapping[str, str] = field(default_factory=dict)
     #: Named contexts for ``FROM`` and ``from=``: directories, Git URLs, or images as ``docker-image://NAME``.
@@ -102,20 +104,6 @@ class BuildResult:
     image_id: str
     #: The digest of the pushed manifest or index. Empty if the image was not pushed.
     digest: str = ""
-
-
-def sort_builds(builds: Sequence[Build]) -> list[Build]:
-    """Sorts builds so that each comes after those whose images are its named contexts."""
-    left = list(builds)
-    ordered: list[Build] = []
-    while left:
-        missing = {f"{IMAGE}{build.image}" for build in left}
-        ready = [build for build in left if missing.isdisjoint(build.named.values())]
-        if not ready:
-            return ordered + left  # In a cycle, the first build fails and reports the missing image.
-        ordered += ready
-        left = [build for build in left if build not in ready]
-    return ordered
 
 
 def decode_dockerfile(data: bytes) -> str:

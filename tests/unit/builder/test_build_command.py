@@ -12,7 +12,7 @@ from orch._builds.inputs import local_inputs
 from orch_cli.commands.image import build as command
 from orch_cli.commands.image.build import configure
 from orch_cli.errors import CliError, UsageError
-from orch_model.builds.spec import Build, sort_builds
+from orch_model.builds.spec import Build
 from unit.compose.loading import load, problems
 
 
@@ -157,14 +157,6 @@ secrets: {one: {environment: TOKEN}}
         "allow": ["security.insecure"],
         "pull": True,
     }
-
-
-def test_builds_are_ordered_by_dependency() -> None:
-    """A service is built after those in its additional_contexts. A cycle does not cause a hang."""
-    expected = [
-        Build("/", image=name, named={"x": f"docker-image://{uses}"}) for name, uses in ("ab", "bc", "cd", "ee")
-    ]
-    assert [build.image for build in sort_builds(expected)] == ["c", "b", "a", "e"]
 
 
 @pytest.mark.parametrize(

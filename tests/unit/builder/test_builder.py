@@ -387,3 +387,16 @@ def test_concurrent_builds_share_a_store(project: Project) -> None:
         infos = list(pool.map(build, range(8)))
     assert [project.paths(info) for info in infos] == [[f"/{n}", "/same"] for n in range(8)]
     assert len(project.store.list()) == 8
+
+
+def test_a_base_that_is_given_by_id_is_never_pulled(project: Project) -> None:
+    """Not even with ``pull``. A context with a tag replaces the image, but not a stage of that name."""
+    project.write(a="pinned", b="stage")
+    pinned = project.build("FROM scratch\nCOPY a /a")
+    project.build("FROM scratch\nCOPY b /a", tags=["base"])
+    (project.directory / "Dockerfile").write_text("FROM base AS base\nCOPY b /b\nFROM base")
+    builder = DirectoryBuilder(project.store, NoRunner(), fetch_image=lambda name, _platform: pytest.fail(name))
+    image = builder.build_directory(project.directory, named={"base:latest": pinned.id}, pull=True)
+    assert (project.text(image, "a"), project.text(image, "b")) == ("pinned", "stage")
+    with pytest.raises(BuildError, match="no image 'sha256:0"):
+        builder.build_directory(project.directory, named={"base": f"sha256:{'0' * 64}"})

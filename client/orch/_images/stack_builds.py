@@ -1,0 +1,118 @@
+"""Decides which of a stack's images to build, and builds each on exactly the bases that the stack has."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+
+from orch._builds.local_source import local_source, require_secrets
+from orch._connection.connection import Connection
+from orch._connection.notices import Notice
+from orch._images.delivery import deliver, inspect_call
+from orch._images.transfer import TransferProgress
+from orch._node_calls import ask_nodes
+from orch_model.access.image_scope import tagged_name
+from orch_model.builds.dockerfile.parser import parse
+from orch_model.builds.errors import DockerfileError
+from orch_model.builds.events import BuildEvent
+from orch_model.builds.order import OrderedBuild, order_builds, used_images
+from orch_model.builds.spec import Build, BuildResult, is_remote
+from orch_model.images.references import unambiguous
+from orch_proto.node_pb2 import ImageSummary
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+@dataclass(frozen=True)
+class BuildStatus:
+    """Reports that one of several builds has started or ended."""
+
+    #: The build.
+    build: Build
+    #: False before its first event. True after its last one, whether or not it succeeded.
+    has_ended: bool
+
+
+async def plan_builds(connection: Connection, builds: Sequence[Build], *, always: bool) -> list[OrderedBuild]:
+    """Implements `Images.needed_builds`."""
+    by_name: dict[str, Build] = {}
+    for build in builds:
+        first = by_name.setdefault(tagged_name(build.image), build)
+        if build.always:
+            by_name[tagged_name(build.image)] = replace(first, always=True)
+    distinct = list(by_name.values())
+    wanted = {build.image for build in distinct if always or build.always}
+    others = [build.image for build in distinct if build.image not in wanted]
+    found = await asyncio.gather(*(_current_image(connection, image) for image in others))
+    wanted.update(image for image, current in zip(others, found, strict=True) if current is None)
+    uses = await _read_uses(connection, distinct, wanted) if wanted and len(distinct) > 1 else {}
+    ordered, broken = order_builds(distinct, uses, wanted)
+    for image, base in broken:
+        what = f"{image} is built on the previous {base}"
+        advice = "to prevent that, move what they share to a third image"
+        connection.on_notice(Notice(what, "their builds use each other's images", advice, is_warning=True))
+    for each in ordered:
+        require_secrets(each.build)
+    return ordered
+
+
+async def run_builds(
+    connection: Connection,
+    builds: Sequence[OrderedBuild],
+    run: Callable[..., Awaitable[BuildResult]],
+    on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None,
+) -> None:
+    """Builds and delivers what `plan_builds` has returned. `run` is `Images.build`."""
+    report = on_progress or (lambda _progress: None)
+    image_ids: dict[str, str] = {}
+    existing = {base for each in builds for base in each.bases.values()} - {each.build.image for each in builds}
+    for base in sorted(existing):
+        current = await _current_image(connection, base)
+        # No registry has an image without a digest, and the node that builds may lack it or have an older one.
+        if current and not any("@" in name for name in current.references):
+            image_ids[base] = current.id
+            await deliver(connection, base, current.id, "", report)
+    for each in builds:
+        build = each.build
+        report(BuildStatus(build, has_ended=False))
+        try:
+            result = await run(each.pinned(image_ids), on_event=on_progress)
+        finally:
+            report(BuildStatus(build, has_ended=True))
+        image_ids[build.image] = result.image_id
+        await deliver(connection, build.image, result.image_id, "", report)
+
+
+async def _current_image(connection: Connection, name: str) -> ImageSummary | None:
+    """Returns the image that got a name last, among the ready nodes that are a trusted source for that name."""
+    responses = await ask_nodes(connection, inspect_call(unambiguous(name)), f"look for the image {name}")
+    images = (each.result.image_inspect.image for each in responses if each.result.HasField("image_inspect"))
+    trusted = (image for image in images if not image.unconfirmed)
+    return max(trusted, key=lambda image: image.tagged_at_unix_ms, default=None)
+
+
+async def _read_uses(connection: Connection, builds: Sequence[Build], wanted: set[str]) -> dict[str, dict[str, str]]:
+    """Returns the `used_images` of each build."""
+    uses = {}
+    for build in builds:
+        try:
+            uses[build.image] = await _used_images(build)
+        except (InvalidArgument, FailedPrecondition) as error:
+            if build.image in wanted:
+                raise
+            # A user may deploy an existing image without having its sources.
+            what = f"{build.image} is not built again, even if its base changes"
+            connection.on_notice(Notice(what, f"{error.what}: {error.why}", is_warning=True))
+    return uses
+
+
+async def _used_images(build: Build) -> dict[str, str]:
+    """Reads a build's Dockerfile, and fetches nothing but a repository that has it."""
+    context = "" if build.inline else build.context
+    agents = build.agents if is_remote(context) else {}
+    async with local_source(Build(context, dockerfile=build.dockerfile, inline=build.inline, agents=agents)) as source:
+        file, text = await source.dockerfile()
+    try:
+        return await asyncio.to_thread(lambda: used_images(build, parse(text, file=file or "Dockerfile")))
+    except DockerfileError as error:
+        raise FailedPrecondition(f"cannot build {build.image}", str(error)) from error
