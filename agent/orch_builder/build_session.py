@@ -17,7 +17,9 @@ from orch_builder.inputs.client_credentials import ClientCredentials
 from orch_builder.inputs.contexts import BuildContext, BuildContextStore, context_key
 from orch_builder.inputs.request import BuildRequest, ContextListing, read_request
 from orch_builder.inputs.ssh_agents import DEFAULT_AGENT, SshAgents
+from orch_builder.steps.publisher import Publisher
 from orch_images.errors import NotPermitted
+from orch_images.registry.credentials import Login
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_model.access.image_scope import UNLIMITED, ImageScope
@@ -48,6 +50,8 @@ class BuildEnvironment:
     local_uid: str = ""
     #: The runtime's quota group for the steps, if a quota covers the caller's prefix.
     quota_group: str = ""
+    #: The names to which this build may push: those in an administrator's call, which the audit log has recorded.
+    pushes: tuple[str, ...] = ()
 
 
 def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Path, cancel: Callable[[], None]) -> None:
@@ -98,9 +102,9 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
             if not name and not dockerfile:
                 dockerfile = archives.take_dockerfile(build_contexts[name], "" if is_one_file else request.file)
         inputs = _ClientInputs(dockerfile, build_contexts, credentials, agents, secrets_dir)
-        image = _build(client, request, environment, store, inputs)
+        result = _build(client, request, environment, store, inputs)
         finished.set()
-        client.send_json(protocol.RESULT, {"id": image})
+        client.send_json(protocol.RESULT, result)
     # Clean up after sending the result, so that the client does not have to wait.
     store.collect_garbage()
     contexts.prune()
@@ -156,24 +160,29 @@ def _build(
     environment: BuildEnvironment,
     store: ImageStore,
     inputs: _ClientInputs,
-) -> str:
+) -> dict[str, object]:
     def progress(event: BuildEvent) -> None:
         if request.progress:
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
+    def find_login(name: str) -> Login | None:
+        return inputs.credentials.login(registry_of(name)) or cluster_login(environment.callback_socket, name)
+
     def fetch(name: str, platform: str) -> str:
-        login = inputs.credentials.login(registry_of(name)) or cluster_login(environment.callback_socket, name)
+        login = find_login(name)
         name = name_to_pull(store, name, login)
         pull(
             store, name, lambda text: progress(BuildEvent(BuildEventKind.NOTE, 0, text)), login=login, platform=platform
         )
         return name
 
+    publisher = Publisher(store, request, environment.pushes, find_login)
     builder = Builder(
         store,
         RuntimeStepRunner(str(environment.runtime_socket), quota_group=environment.quota_group),
         secrets_dir=inputs.secrets_dir,
         fetch_image=fetch,
+        find_login=find_login,
     )
     image = builder.build(
         inputs.build_contexts[""],
@@ -196,9 +205,10 @@ def _build(
         cache_from=request.cache_from,
         pull=request.pull,
         classic=request.classic,
+        publisher=publisher,
         progress=progress,
     )
-    return image.id
+    return {"id": image.id, **publisher.result}
 
 
 def _run_settings(request: BuildRequest, environment: BuildEnvironment) -> RunSettings:

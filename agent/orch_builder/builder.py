@@ -13,6 +13,7 @@ configuration are not cached. The cache index is in `orch_images.step_cache`.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,13 +26,14 @@ from orch_builder.inputs import secret_files, sources
 from orch_builder.inputs.contexts import BuildContext
 from orch_builder.inputs.ssh_agents import NO_AGENTS, SshAgents
 from orch_builder.steps import reproducible
+from orch_builder.steps.imported_steps import FindLogin, ImportedSteps
 from orch_builder.steps.job import FetchImage, Job
-from orch_builder.steps.progress import StepLog
+from orch_builder.steps.progress import StepLog, StepProgress
+from orch_builder.steps.publisher import Publisher
 from orch_builder.steps.run_step import NETWORKS
 from orch_builder.steps.stage_build import build_stages
-from orch_builder.steps.state import StageState, steps_from_history
+from orch_builder.steps.state import StageState
 from orch_images import files, reference
-from orch_images.errors import ImageError
 from orch_images.host_platform import parse_platform
 from orch_images.model import ConfigDocument, ImageInfo, write_config
 from orch_images.reference import Reference
@@ -52,6 +54,7 @@ class Builder:
         runner: StepRunner,
         *,
         fetch_image: FetchImage | None = None,
+        find_login: FindLogin = lambda _name: None,
         secrets_dir: Path | None = None,
     ) -> None:
         """Creates a builder.
@@ -60,11 +63,13 @@ class Builder:
             store: receives the built images.
             runner: executes RUN steps.
             fetch_image: pulls missing base images. Without it, a missing image is an error.
+            find_login: returns the credentials for a shared cache.
             secrets_dir: a directory on a tmpfs for secret mounts; /dev/shm by default.
         """
         self._store = store
         self._runner = runner
         self._fetch_image = fetch_image
+        self._find_login = find_login
         self._secrets_dir = secrets_dir
 
     def build(
@@ -87,6 +92,7 @@ class Builder:
         cache_from: Sequence[str] = (),
         pull: bool = False,
         classic: bool = False,
+        publisher: Publisher | None = None,
         progress: Progress = lambda _event: None,
     ) -> ImageInfo:
         """Builds a Dockerfile and tags the resulting image.
@@ -106,9 +112,10 @@ class Builder:
             agents: the SSH agents for `RUN --mount=type=ssh`.
             no_cache: whether to ignore the cache.
             no_cache_stages: stages that ignore the cache.
-            cache_from: local or remote images whose layers may be reused.
+            cache_from: shared caches or images whose steps may be reused.
             pull: whether to pull images even if they exist locally.
             classic: whether to number, cache and report steps as Docker's classic builder does.
+            publisher: pushes the image and the shared cache.
             progress: receives build events, one at a time but from several threads.
 
         Raises:
@@ -135,7 +142,8 @@ class Builder:
         for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
             log.emit_warning(f"the build argument {name} is not declared by any ARG")
         opening = secret_files.open_secrets(secrets, self._secrets_dir)
-        with self._store.ingesting(), opening as build_secrets:
+        imported = ImportedSteps(self._store, log, self._find_login)
+        with self._store.ingesting(), opening as build_secrets, closing(imported):
             scratch = self._store.layers.stage()
             try:
                 job = Job(
@@ -152,6 +160,7 @@ class Builder:
                     no_cache_stages=frozenset(name.lower() for name in no_cache_stages),
                     pull=pull,
                     classic=classic,
+                    imported_steps=imported,
                     only_imported=classic and bool(cache_from),
                     platform=platform,
                     run=run,
@@ -160,29 +169,19 @@ class Builder:
                     epoch_s=reproducible.epoch_s(args.get(reproducible.EPOCH_ARG, "")),
                     fetch_image=self._fetch_image,
                 )
-                for name in cache_from:
-                    self._import_cache(job, name)
-                info = self._export(job, build_stages(job, needed), dict(labels or {}), names)
+                if not no_cache:
+                    _import_caches(job, cache_from)
+                state = build_stages(job, needed)
+                info = self._export(job, state, dict(labels or {}), names)
+                if publisher:
+                    publisher.publish(log, info, [state, *(job.finished[stage.index] for stage in needed[:-1])])
             finally:
                 files.remove_tree(scratch)
         return info
 
-    def _import_cache(self, job: Job, name: str) -> None:
-        """Uses an image's history as a cache source for this build only. An unavailable image causes a warning."""
-        try:
-            image = job.image(name)
-        except ImageError as error:
-            job.log.emit_warning(f"cannot use the image {name} as a cache source: {error}")
-            return
-        job.imported_steps.update(
-            steps_from_history(self._store.document(image).history, image.diff_ids, image.chain_ids)
-        )
-
     def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
         """Registers the final stage as an image."""
-        # The steps of a classic build are its instructions, so this one is not reported.
-        log = StepLog(lambda _event: None) if job.classic else job.log
-        step = log.start_step("exporting to image")
+        step = _start_own_step(job, "exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
         if job.platform:  # As in BuildKit, this applies even if the last stage is based on another platform.
             target = parse_platform(job.platform)
@@ -199,6 +198,19 @@ class Builder:
             step.output(f"naming to {name.familiar} done")
         step.done()
         return info
+
+
+def _start_own_step(job: Job, text: str) -> StepProgress:
+    """Starts a step that is not in the Dockerfile. A classic build reports only instructions."""
+    log = StepLog(lambda _event: None) if job.classic else job.log
+    return log.start_step(text)
+
+
+def _import_caches(job: Job, names: Sequence[str]) -> None:
+    for name in names:
+        step = _start_own_step(job, f"importing the cache from {name}")
+        job.imported_steps.add(name, job.platform, prefers_local=job.classic)
+        step.done()
 
 
 def _check_values(dockerfile: Dockerfile, needed: Sequence[stages.Stage]) -> None:

@@ -1,11 +1,11 @@
-"""Parses and validates image manifests and indexes.
+"""Parses, validates and writes image manifests and indexes.
 
 Sources: OCI image specification 1.1, manifest.md and image-index.md; Docker's image manifest version 2, schema 2.
 """
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from orch_images import digests
@@ -86,6 +86,30 @@ def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
     if str(kind).startswith(_SCHEMA_1) or document.get("schemaVersion") == 1:
         raise ArchiveRefused("the image's manifest uses schema 1, which orch does not support; push the image again")
     raise ArchiveRefused(f"the manifest has the unsupported type {str(kind)[:100]!r}; use an OCI or Docker image")
+
+
+def write_index(entries: Sequence[Descriptor]) -> bytes:
+    """Returns an OCI index that lists each of the entries once."""
+    listed = [descriptor_json(entry) for entry in dict.fromkeys(entries)]
+    return _encode({"schemaVersion": _SCHEMA_VERSION, "mediaType": OCI_INDEX, "manifests": listed})
+
+
+def write_manifest(manifest: Manifest) -> bytes:
+    """Returns an OCI manifest."""
+    blobs = {"config": descriptor_json(manifest.config), "layers": [*map(descriptor_json, manifest.layers)]}
+    return _encode({"schemaVersion": _SCHEMA_VERSION, "mediaType": OCI_MANIFEST, **blobs})
+
+
+def descriptor_json(entry: Descriptor) -> dict[str, object]:
+    """Returns the JSON form of a descriptor, which `index_entry` reads."""
+    fields: dict[str, object] = {"mediaType": entry.media_type, "digest": entry.digest, "size": entry.size_bytes}
+    if entry.platform:
+        fields["platform"] = {name: value for name, value in asdict(entry.platform).items() if value}
+    return fields
+
+
+def _encode(document: Mapping[str, object]) -> bytes:
+    return json.dumps(document, separators=(",", ":")).encode()
 
 
 def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> list[Descriptor]:

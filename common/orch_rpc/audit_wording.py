@@ -153,6 +153,8 @@ def node_call_action(call: Any, hostname: str, node_id: str = "") -> AuditAction
     """Describes a `NodeCall`, or a `RelayCall` about images."""
     kind = call.WhichOneof("call")
     text = _NODE_CALLS[kind].format(getattr(call, kind)) if kind in _NODE_CALLS else "send a request"
+    if kind == "image_build" and (pushed := [*call.image_build.pushes, *call.image_build.caches]):
+        text = f"{text.strip()} and push {', '.join(pushed)}"
     return AuditAction(f"{text.strip()} on {hostname}", f"node {hostname}" if node_id else "", node_id)
 
 

@@ -2522,21 +2522,33 @@ class ImageBuildCall(_message.Message):
 
     REGISTRIES_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    PUSHES_FIELD_NUMBER: _builtins.int
+    CACHES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The image's first tag, for the audit log only."""
     @_builtins.property
     def registries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The registries that the build pulls from. A worker gets the cluster's credentials for these only."""
+        """The registries that the build uses. A worker gets the cluster's credentials for these only."""
+
+    @_builtins.property
+    def pushes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names under which the build may push its image. As for `ImagePushCall`, only administrators may set them."""
+
+    @_builtins.property
+    def caches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names under which it may write a shared cache. They are dropped for other users, whose builds then warn."""
 
     def __init__(
         self,
         *,
         registries: _abc.Iterable[_builtins.str] | None = ...,
         name: _builtins.str = ...,
+        pushes: _abc.Iterable[_builtins.str] | None = ...,
+        caches: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "registries", b"registries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caches", b"caches", "name", b"name", "pushes", b"pushes", "registries", b"registries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,10 +104,14 @@ class BuildServer:
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 
-    async def serve(self, client: ClientStream, scope: ImageScope, *, for_admin: bool) -> None:
+    async def serve(
+        self, call: calls.ImageBuildCall, client: ClientStream, scope: ImageScope, *, for_admin: bool
+    ) -> None:
         """Forwards a build session between a relay and a build process."""
         settings = self._build_settings(for_admin=for_admin)
         settings = replace(settings, scope=scope, quota_group=self._quota_group(scope.team))
+        if for_admin:
+            settings = replace(settings, pushes=(*call.pushes, *call.caches))
         async with self._workers.worker(settings) as worker:
 
             async def forward_input() -> None:

@@ -98,6 +98,7 @@ class BuildSettings(Message, frozen=True):
     scope: ImageScope = UNLIMITED
     local_uid: str = ""
     quota_group: str = ""
+    pushes: tuple[str, ...] = ()
 
 
 # ---- from the job ----------------------------------------------------------------------------------

@@ -227,6 +227,7 @@ def _environment(settings: messages.BuildSettings) -> build_session.BuildEnviron
         scope=settings.scope,
         local_uid=settings.local_uid,
         quota_group=settings.quota_group,
+        pushes=settings.pushes,
     )
 
 

@@ -119,7 +119,7 @@ class RelayServer:
                 await _check_login(call.client, call.registry_check.login)
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
             case "image_build":
-                await self._builds.serve(client, scope, for_admin=not call.client)
+                await self._builds.serve(call.image_build, client, scope, for_admin=not call.client)
             case "volume_read" | "volume_write":
                 await self._volumes.serve(call, client)
             case "backup":

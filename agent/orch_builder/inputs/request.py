@@ -54,6 +54,13 @@ class BuildRequest(msgspec.Struct, frozen=True):
     cache_from: tuple[str, ...] = ()
     pull: bool = False
 
+    #: The names to push the image and the shared cache under. `Publisher` explains them.
+    push: tuple[str, ...] = ()
+    cache_to: tuple[str, ...] = ()
+    #: See `orch_model.builds.spec.PlatformRun`.
+    earlier: dict[str, list[object]] = {}
+    is_last: bool = True
+
     #: Whether the client answers questions. One of 0.1.0 does not, and sends the next three fields instead.
     has_credentials: bool = False
     #: The client sends their content in Base64.

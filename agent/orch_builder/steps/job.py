@@ -15,13 +15,13 @@ from orch_builder.inputs.contexts import BuildContext
 from orch_builder.inputs.secret_files import SecretFiles
 from orch_builder.inputs.sources import SourceTree, context_tree
 from orch_builder.inputs.ssh_agents import SshAgents
+from orch_builder.steps.imported_steps import ImportedSteps
 from orch_builder.steps.progress import StepLog
 from orch_builder.steps.state import StageState
 from orch_images.errors import ImageError, ImageNotFound
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.selection import select
-from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile.parser import Instruction
@@ -70,6 +70,7 @@ class Job:
     #: A staging directory for downloads and temporary files.
     scratch: Path
     agents: SshAgents
+    imported_steps: ImportedSteps
     #: Named contexts: each is a directory or an image name.
     named: Mapping[str, BuildContext | str] = field(default_factory=dict)
     no_cache: bool = False
@@ -84,8 +85,6 @@ class Job:
     classic: bool = False
     #: Whether only `imported_steps` may be reused, as in a classic build with --cache-from.
     only_imported: bool = False
-    #: Steps from the --cache-from images, by cache key.
-    imported_steps: dict[str, CachedStep] = field(default_factory=dict)
     epoch_s: int | None = None
     fetch_image: FetchImage | None = None
     stop: threading.Event = field(default_factory=threading.Event)

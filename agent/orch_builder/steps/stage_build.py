@@ -218,9 +218,9 @@ class _StageBuild:
         """Takes a step's layer from the cache, or else creates it."""
         store = self._job.store
         epoch_s = self._job.epoch_s
-        key = self._cache_key(state, prepared)
+        key = self._cache_key(state, prepared, store.scope.team)
         used_ns = next(self._job.uses_ns)
-        if known := self._cached_step(key, used_ns):
+        if known := self._cached_step(state, prepared, key, used_ns):
             progress.cached()
             return state.with_step(known, text, key)
         lower = self._job.lower_dirs(state)
@@ -245,25 +245,25 @@ class _StageBuild:
         progress.done()
         return state.with_step(step, text, key)
 
-    def _cache_key(self, state: StageState, prepared: PreparedStep) -> str:
+    def _cache_key(self, state: StageState, prepared: PreparedStep, team: str) -> str:
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if self._job.epoch_s is not None:
             record["epoch"] = self._job.epoch_s
         # Teams share no steps: secrets, proxies and cache mounts affect a layer's content but are not part of its key.
-        if team := self._job.store.scope.team:
+        if team:
             record["scope"] = team
         return hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
 
-    def _cached_step(self, key: str, used_ns: int) -> CachedStep | None:
+    def _cached_step(self, state: StageState, prepared: PreparedStep, key: str, used_ns: int) -> CachedStep | None:
         job = self._job
         if job.no_cache or self._stage.name in job.no_cache_stages:
             return None
         local = None if job.only_imported else job.store.steps.get(key, used_ns)
-        known = local or job.imported_steps.get(key)
-        if known is None:
-            return None
-        has_lost_layer = known.diff_id and not job.store.layers.get(known.chain_id)
-        return None if has_lost_layer else known
+        if local and (not local.diff_id or job.store.layers.get(local.chain_id)):
+            return local
+        # Only administrators write shared caches, and a team that can read one may use their steps.
+        keys = {key, self._cache_key(state, prepared, team="")}
+        return job.imported_steps.find(keys, state, used_ns, job.stop)
 
     def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
         word = self._job.expanded(state, item, item.args[0])

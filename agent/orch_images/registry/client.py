@@ -176,7 +176,7 @@ class RegistryClient:
         self._with_retries(attempt)
 
     def push_manifest(self, tag: str, raw: bytes, media_type: str) -> None:
-        """Uploads a manifest under a tag. Its blobs must already be in the repository."""
+        """Uploads a manifest under a tag or its digest. Its blobs must already be in the repository."""
 
         def attempt(endpoint: RegistryEndpoint) -> None:
             url = f"{endpoint.url}/v2/{self._name.repository}/manifests/{tag}"

@@ -10,6 +10,7 @@ import tempfile
 import threading
 import zlib
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from typing import BinaryIO
 
@@ -17,7 +18,8 @@ from orch_images import digests, manifests, reference
 from orch_images.errors import InvalidReference, changed_layer_error
 from orch_images.layers.store import Layer
 from orch_images.manifests import OCI_CONFIG, OCI_MANIFEST, Descriptor, Manifest
-from orch_images.model import ImageInfo
+from orch_images.model import ImageInfo, read_config
+from orch_images.reference import Reference
 from orch_images.registry import credentials
 from orch_images.registry.client import RegistryClient
 from orch_images.registry.credentials import Login
@@ -29,7 +31,7 @@ from orch_images.registry.pull import Progress
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
 
-_LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
+LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
 _GZIP_WINDOW = 31  # zlib: a 15-bit window and a gzip header without a timestamp
 _LEVEL = 6
 
@@ -52,69 +54,85 @@ def push(
         RegistryError: a request failed.
         DigestMismatch: a layer cannot be reproduced.
     """
-    target = reference.parse(name)
-    if target.digest or target.tag is None:
-        raise InvalidReference(f"cannot push {name!r}: the name must not contain a digest; push a name with a tag")
+    target = push_target(name)
     image = store.resolve(name)
-    settings = settings or read_settings()
-    backoff = BusyBackoff(BUSY_WAIT_S, progress=progress)
-    client = RegistryClient(target, settings, credentials.preferring(login), pushes=True, backoff=backoff)
-    try:
+    with closing(Pusher(store, target, progress, login, settings=settings, on_transfer=on_transfer)) as pusher:
         progress(f"The push refers to repository [{target.name}]")
         with store.ingesting():
-            pusher = _BlobPusher(target.registry, store, client, settings, progress, on_transfer=on_transfer)
-            raw, kind = pusher.transfer(image)
-        client.push_manifest(target.tag, raw, kind)
-        progress(f"{target.tag}: digest: {digests.of_bytes(raw)} size: {len(raw)}")
-        on_pushed(Descriptor(digests.of_bytes(raw), len(raw), kind))
-    finally:
-        client.close()
+            raw, kind = pusher.upload(store.config_raw(image), store.manifest_raw(image))
+        pushed = pusher.put(raw, kind, is_tagged=True)
+    progress(f"{target.tag}: digest: {pushed.digest} size: {pushed.size_bytes}")
+    on_pushed(pushed)
     store.announce("push", image, target)
     return image
 
 
-class _BlobPusher:
+def push_target(name: str) -> Reference:
+    """Parses a name to push to.
+
+    Raises:
+        InvalidReference: it is malformed or contains a digest.
+    """
+    target = reference.parse(name)
+    if target.digest or target.tag is None:
+        raise InvalidReference(f"cannot push {name!r}: the name must not contain a digest; push a name with a tag")
+    return target
+
+
+class Pusher:
+    """Uploads images and indexes to the repository of `target`. The arguments and errors are those of `push`."""
+
     def __init__(
         self,
-        registry: str,
         store: ImageStore,
-        client: RegistryClient,
-        settings: Settings,
+        target: Reference,
         progress: Progress,
+        login: Login | None,
         *,
-        on_transfer: OnTransfer | None,
+        settings: Settings | None = None,
+        on_transfer: OnTransfer | None = None,
     ) -> None:
-        self._registry = registry
-        self._settings = settings
+        self._tag = target.tag
+        self._registry = target.registry
+        self._settings = settings or read_settings()
         self._store = store
-        self._client = client
+        backoff = BusyBackoff(BUSY_WAIT_S, progress=progress)
+        self._client = RegistryClient(
+            target, self._settings, credentials.preferring(login), pushes=True, backoff=backoff
+        )
         self._progress = progress
         self._on_transfer = on_transfer
 
-    def transfer(self, image: ImageInfo) -> tuple[bytes, str]:
-        """Uploads an image's missing blobs, and returns its manifest and the manifest's media type."""
+    def close(self) -> None:
+        """Closes all connections."""
+        self._client.close()
+
+    def upload(self, config_raw: bytes, original_raw: bytes = b"") -> tuple[bytes, str]:
+        """Uploads an image's missing blobs, and returns its manifest and the manifest's media type.
+
+        Call it inside `ImageStore.ingesting`. `original_raw` is the manifest of a pulled image.
+        """
         # Push the config first, so that connection and permission errors appear before the slow packing of layers.
-        config_raw = self._store.config_raw(image)
-        if not self._client.has_blob(image.id):
-            self._client.push_blob(image.id, config_raw, len(config_raw))
-        original_raw = self._store.manifest_raw(image)
+        config = Descriptor(digests.of_bytes(config_raw), len(config_raw), OCI_CONFIG)
+        if not self._client.has_blob(config.digest):
+            self._client.push_blob(config.digest, config_raw, config.size_bytes)
+        diff_ids = read_config(config_raw).diff_ids
         original = _as_manifest(original_raw)
-        known = original.layers if original else (None,) * len(image.chain_ids)
-        layers = [
+        known = original.layers if original else (None,) * len(diff_ids)
+        layers = tuple(
             self._layer(chain_id, diff_id, original_blob)
-            for chain_id, diff_id, original_blob in zip(image.chain_ids, image.diff_ids, known, strict=True)
-        ]
-        if original and layers == list(original.layers):
+            for chain_id, diff_id, original_blob in zip(digests.chain_ids(diff_ids), diff_ids, known, strict=True)
+        )
+        if original and layers == original.layers:
             kind = str(json.loads(original_raw).get("mediaType") or OCI_MANIFEST)
             return original_raw, kind
-        config = Descriptor(image.id, len(config_raw), OCI_CONFIG)
-        manifest = {
-            "schemaVersion": 2,
-            "mediaType": OCI_MANIFEST,
-            "config": _descriptor_json(config),
-            "layers": [_descriptor_json(layer) for layer in layers],
-        }
-        return json.dumps(manifest, separators=(",", ":")).encode(), OCI_MANIFEST
+        return manifests.write_manifest(Manifest(config, layers)), OCI_MANIFEST
+
+    def put(self, raw: bytes, media_type: str, *, is_tagged: bool = False) -> Descriptor:
+        """Uploads a manifest or an index under its digest, or with `is_tagged` under the target's tag."""
+        digest = digests.of_bytes(raw)
+        self._client.push_manifest(self._tag if is_tagged and self._tag else digest, raw, media_type)
+        return Descriptor(digest, len(raw), media_type)
 
     def _layer(self, chain_id: str, diff_id: str, original_blob: Descriptor | None) -> Descriptor:
         short = digests.hex_of(diff_id)[:12]
@@ -126,7 +144,7 @@ class _BlobPusher:
             raise changed_layer_error(diff_id)
         if layer.gzip_digest and self._client.has_blob(layer.gzip_digest):
             self._progress(f"{short}: Layer already exists")
-            return Descriptor(layer.gzip_digest, layer.gzip_bytes, _LAYER_TYPE)
+            return Descriptor(layer.gzip_digest, layer.gzip_bytes, LAYER_TYPE)
         if layer.origin:
             reused = self._from_origin(layer, short)
             if reused is not None:
@@ -189,14 +207,10 @@ class _BlobPusher:
         write(compressor.flush())
         if f"sha256:{plain.hexdigest()}" != layer.diff_id:
             raise changed_layer_error(layer.diff_id)
-        return Descriptor(f"sha256:{compressed.hexdigest()}", file.tell(), _LAYER_TYPE)
+        return Descriptor(f"sha256:{compressed.hexdigest()}", file.tell(), LAYER_TYPE)
 
 
 def _as_manifest(raw: bytes) -> Manifest | None:
     """Parses an image's original manifest. An image that was created on a node has none."""
     found = manifests.read(raw, "") if raw else None
     return found if isinstance(found, Manifest) else None
-
-
-def _descriptor_json(descriptor: Descriptor) -> dict[str, object]:
-    return {"mediaType": descriptor.media_type, "digest": descriptor.digest, "size": descriptor.size_bytes}

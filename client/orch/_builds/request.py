@@ -21,11 +21,13 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool) ->
     """
     require_lists(tags=spec.tags, no_cache_stages=spec.no_cache_stages, cache_from=spec.cache_from, allow=spec.allow)
     require_lists(platforms=spec.platforms, cache_to=spec.cache_to)
-    if spec.push or spec.cache_to or len(spec.platforms) > 1:
-        raise InvalidArgument("cannot push from a build", "it is not supported", "build one platform, then push it")
+    if len(spec.platforms) > 1:
+        why = "a node stores an image for one platform only"
+        advice = "add --push to send it to a registry, or build one platform"
+        raise InvalidArgument(f"cannot build for {', '.join(spec.platforms)} at once", why, advice)
     file, text = await source.dockerfile() or (spec.dockerfile, "")
     request: dict[str, Any] = {
-        "names": [name for name in (spec.image, *spec.tags) if name],
+        "names": spec.names,
         "file": file,
         "dockerfile": text,
         "progress": progress,
@@ -44,7 +46,8 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool) ->
             request.setdefault("urls", {})[name] = value
     if source.has_credentials:
         request["has_credentials"] = True
-    return {"version": lowest_version(request), **request}
+    # A cache never fails a build. An old node may ignore it, and `build_and_push` then warns.
+    return {"version": lowest_version(request.keys() - {"cache_to"}), **request}
 
 
 def _encode_listing(listing: BuildListing) -> dict[str, object]:

@@ -37,7 +37,7 @@ class ClientSession:
         self._request = request
         self._source = source
         self._on_event = on_event
-        self._what = f"cannot build {next(iter(request['names']), 'the image')}"
+        self._what = f"cannot build {next(iter(request['names'] or request.get('push', ())), 'the image')}"
         #: The entries of each context that the node has yet to ask for, or None for an archive.
         self._unsent = {name: listing["entries"] for name, listing in request.get("folders", {}).items()}
         self._unsent[""] = request.get("context", {}).get("entries")
@@ -171,8 +171,16 @@ def _parse_event(fields: object) -> BuildEvent:
 
 
 def _parse_result(result: object) -> BuildResult:
-    """Validates the image ID. Scripts pass it on to other commands, through --iidfile or standard output."""
     match result:
-        case {"id": str(found)} if found.startswith("sha256:") and found.isascii() and found[7:].isalnum():
-            return BuildResult(found)
+        case {"id": image_id, "digest": digest, "manifests": dict(manifests)}:
+            return BuildResult(_parse_digest(image_id), _parse_digest(digest) if digest else "", manifests)
+        case {"id": image_id}:  # from a node of 0.1.0
+            return BuildResult(_parse_digest(image_id))
+    raise SessionBroken("the node sent an invalid result")
+
+
+def _parse_digest(found: object) -> str:
+    """Validates an ID or digest. Scripts pass it on to other commands, through --iidfile or standard output."""
+    if isinstance(found, str) and found.startswith("sha256:") and found.isascii() and found[7:].isalnum():
+        return found
     raise SessionBroken("the node sent an invalid image ID")

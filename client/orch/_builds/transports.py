@@ -40,12 +40,13 @@ async def build_locally(
         on_event: receives the progress.
 
     Returns:
-        The result, or None if `host` is remote or no builder listens.
+        The result, or None if `host` is remote, no builder listens, or the build pushes. Only `Images.build` can
+        push, because the audit log must see it.
 
     Raises:
         OrchError: as in `Images.build`.
     """
-    builder = connect_builder(host)
+    builder = None if build.writes_to_registry else connect_builder(host)
     if builder is None:
         return None
     with builder:
@@ -89,8 +90,10 @@ async def run_through_manager(
     connection: Connection, node: str, request: dict[str, Any], source: BuildSource, on_event: OnEvent
 ) -> BuildResult:
     """Runs a request on a node, by default the manager's."""
-    name = next(iter(request["names"]), "")
-    call = ImageBuildCall(name=name, registries=await asyncio.to_thread(used_registries, request))
+    pushes = request.get("push", ())
+    name = next(iter(request["names"] or pushes), "")
+    registries = await asyncio.to_thread(used_registries, request)
+    call = ImageBuildCall(name=name, registries=registries, pushes=pushes, caches=request.get("cache_to", ()))
     async with node_stream(connection, RelayCall(image_build=call), f"build the image {name}".rstrip(), node) as stream:
         has_ended = False
 

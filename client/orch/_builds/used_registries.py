@@ -1,4 +1,4 @@
-"""Finds the registries that a build pulls from, so that a worker receives only the credentials it needs.
+"""Finds the registries that a build uses, so that a worker receives only the credentials it needs.
 
 The node also parses the Dockerfile, but cannot be trusted to choose which credentials it receives. If the scan misses a
 registry, the node has to use its own credentials.
@@ -29,7 +29,7 @@ def used_registries(request: Mapping[str, Any]) -> list[str]:
     context_names = {*image_contexts, *request.get("folders", ()), *request.get("urls", ())}
     # A named context takes the place of the image with that name.
     images = set(_images(request["dockerfile"], request.get("build_args", {}))) - context_names
-    images.update(image_contexts.values(), request.get("cache_from", ()))
+    images.update(image_contexts.values(), *(request.get(key, ()) for key in ("cache_from", "cache_to", "push")))
     return sorted({registry_of(image) for image in images})
 
 

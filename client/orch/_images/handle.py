@@ -9,6 +9,7 @@ from functools import partial
 from typing import BinaryIO
 
 from orch._builds.local_source import local_source
+from orch._builds.platforms import build_and_push
 from orch._builds.request import encode_request
 from orch._builds.source import BuildSource
 from orch._builds.transports import connect_builder, run_on_socket, run_through_manager
@@ -282,18 +283,21 @@ class Images:
             build: what to build, such as ``Build("./web", image="web:1")``.
             source: supplies the Dockerfile, contexts, secrets, SSH agents and logins. The default reads this machine.
             node: the node. The default is the manager's, or else the first that meets the team's constraints.
+                With `Build.push`, it is a node of each platform's architecture, if there is one.
             on_event: receives the progress and the output of the steps. An error does not include that output.
                 If it returns an awaitable, the build waits for that.
 
         Raises:
             InvalidArgument: a local input, such as the context or the Dockerfile, is unusable.
-            FailedPrecondition: the Dockerfile is invalid, or a step failed.
+            FailedPrecondition: the Dockerfile is invalid, or a step or the push failed.
             NotFound: a base image does not exist.
-            PermissionDenied: the user may not assign the name, or a step needs a privilege that is denied.
+            PermissionDenied: the user may not assign the name or push, or a step needs a privilege that is denied.
             Unavailable: the connection to the builder was lost.
         """
         socket = "" if node else self._connection.local_socket
         async with nullcontext(source) if source else local_source(build) as opened:
+            if build.writes_to_registry:
+                return await build_and_push(self._connection, build, opened, node, on_event)
             request = await encode_request(build, opened, progress=on_event is not None)
             builder = connect_builder(socket) if socket else None
             if builder is None:

@@ -65,6 +65,7 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         no_cache=bool(table.boolean("no_cache")),
         no_cache_stages=table.unique_strings("no_cache_filter"),
         cache_from=_caches(table, "cache_from"),
+        cache_to=_caches(table, "cache_to"),
         pull=bool(table.boolean("pull")),
         network=_build_network(table),
         platforms=_build_platforms(table, view),
@@ -134,7 +135,9 @@ def _build_platforms(table: MappingView, service: MappingView) -> tuple[str, ...
     platforms = tuple(table.unique_strings("platforms"))
     if len(platforms) > 1:
         which = service.text("platform") or "the platform of the building node"
-        table.warn("platforms", f"only {which} is built", "orch does not build multi-platform images")
+        why = "a deploy does not push its images"
+        advice = "for all platforms, use orch build --push --platform"
+        table.warn("platforms", f"only {which} is built", why, advice)
         return _service_platform(service)
     return platforms or _service_platform(service)
 

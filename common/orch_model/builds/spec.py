@@ -12,7 +12,7 @@ IMAGE = "docker-image://"
 #: The fields of `Build` that are sent to the node unchanged.
 _OPTIONS = (
     "build_args", "labels", "target", "network", "no_cache", "no_cache_stages", "cache_from", "cache_to", "pull",
-    "push", "hosts", "shm_bytes", "ulimits", "allow", "classic",
+    "hosts", "shm_bytes", "ulimits", "allow", "classic",
 )  # fmt: skip
 
 
@@ -80,9 +80,25 @@ class Build:
     classic: bool = False
 
     @property
+    def names(self) -> list[str]:
+        """All names of the image."""
+        return [name for name in (self.image, *self.tags) if name]
+
+    @property
+    def pushed_names(self) -> list[str]:
+        """The names under which the image is pushed."""
+        return self.names if self.push else []
+
+    @property
+    def writes_to_registry(self) -> bool:
+        """Whether the build pushes its image or a cache."""
+        return self.push or bool(self.cache_to)
+
+    @property
     def options(self) -> dict[str, object]:
         """The options that are set and go to the node, which builds one platform at a time."""
-        options = {name: getattr(self, name) for name in _OPTIONS} | {"platform": ",".join(self.platforms)}
+        options = {name: getattr(self, name) for name in _OPTIONS}
+        options |= {"platform": ",".join(self.platforms), "push": self.pushed_names}
         return {name: value for name, value in options.items() if value}
 
     @property
@@ -96,6 +112,25 @@ class Build:
         return {name: value for name, value in self.named.items() if not value.startswith(IMAGE)}
 
 
+#: For each pushed name, the OCI descriptors of the manifests that its index is to list.
+PushedManifests = Mapping[str, Sequence[object]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlatformRun(Build):
+    """The build of one platform among several. It pushes by digest."""
+
+    #: What the earlier runs have pushed.
+    earlier: PushedManifests
+    #: Whether this run writes the indexes under the names.
+    is_last: bool
+
+    @property
+    def options(self) -> dict[str, object]:
+        """Also takes away the image's local names, which stand for the index."""
+        return {**super().options, "names": [], "earlier": self.earlier, "is_last": self.is_last}
+
+
 @dataclass(frozen=True)
 class BuildResult:
     """What a build has produced."""
@@ -104,6 +139,8 @@ class BuildResult:
     image_id: str
     #: The digest of the pushed manifest or index. Empty if the image was not pushed.
     digest: str = ""
+    #: What the next run needs. It is None if the node is too old to push.
+    manifests: PushedManifests | None = field(default=None, repr=False, compare=False)
 
 
 def decode_dockerfile(data: bytes) -> str:

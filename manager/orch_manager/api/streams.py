@@ -31,6 +31,7 @@ from orch_proto.node_pb2 import CallError, LogLines, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.audit_wording import node_call_action, task_action
 from orch_rpc.authorization import current_call
+from orch_rpc.caller_categories import is_admin
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 
 _Context = Any
@@ -133,6 +134,8 @@ class StreamApi:
         node_id = resolve(self._store, Node, reference).id if reference else own_id
         if first.start.call.HasField("image_build"):
             node_id = self._build_node_id(call.caller.team, node_id, is_chosen=bool(reference))
+            if not is_admin(call.caller):  # Only administrators push, but a cache never fails a build.
+                first.start.call.image_build.ClearField("caches")
         call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
         await in_thread(self._store, lambda: confine_image_call(self._store, call.caller, first.start.call))
         if first.start.call.WhichOneof("call") in ("image_build", "image_load"):  # only the node sees their names

@@ -112,6 +112,12 @@ STORAGE_SIZE_BYTES: Final = _group.add(
 BUILD_STEP_BYTES: Final = _group.add(
     "writable layer of a build step", 32768 * MIB, "bytes", "limit", "enough for GPU toolkits"
 )
+SHARED_CACHE_STALL_MS: Final = _group.add(
+    "wait for a shared build cache", 30_000, "ms", "limit", "without progress; the build then continues without it"
+)
+SHARED_CACHE_PROGRESS_BYTES: Final = _group.add(
+    "progress of a shared build cache", MIB, "bytes", "limit", "what a transfer must move within that wait"
+)
 STORAGE_MIN_BYTES: Final = _group.add("smallest storage_opt.size", MIB, "bytes", "limit", "room for a file system")
 PIDS_LIMIT: Final = _group.add("resources.limits.pids", 4096, "count", "default", "limits the damage from a fork bomb")
 MIN_NANO_CPUS: Final = _group.add(

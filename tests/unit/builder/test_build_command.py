@@ -92,6 +92,19 @@ def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
             pass
 
 
+def test_pushes_and_caches_are_read() -> None:
+    """Docker's forms of a cache give its name. Other types and options are refused by name, as a flag."""
+    build = parse_request(
+        *("--push", "--platform", "amd64,arm64", "--platform", "386", "--cache-to", "type=inline"),
+        *("--cache-to", "type=registry,ref=r/a:1,mode=max,image-manifest=true", "--cache-to", "r/b"),
+    )
+    assert (build.push, build.platforms, build.cache_to) == (True, ["amd64", "arm64", "386"], ["r/a:1", "r/b"])
+    for text, named in {"type=gha": "gha", "type=registry": "ref", "type=registry,ref=a,what=1": "what"}.items():
+        with pytest.raises(UsageError, match=f"--cache-to {text}") as refusal:
+            parse_request("--cache-to", text)
+        assert named in str(refusal.value).partition(text)[2]
+
+
 def test_secrets_come_from_files_and_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """--secret reads src=, env=, or the variable or file named by its ID. Printing the request hides secrets."""
     (tmp_path / "f").write_bytes(b"from-file")
@@ -127,6 +140,7 @@ services:
       tags: ['x:1']
       labels: {k: v}
       cache_from: [y, 'type=registry,ref=z:1']
+      cache_to: ['type=registry,ref=z:1,mode=max', 'type=local,dest=x']
       no_cache_filter: [first]
       additional_contexts: {src: ../src, base: 'docker-image://debian:12', other: 'service:b'}
       extra_hosts: ['db:10.0.0.1']
@@ -150,6 +164,7 @@ secrets: {one: {environment: TOKEN}}
         "platform": "linux/amd64",
         "labels": {"k": "v"},
         "cache_from": ["y", "z:1"],
+        "cache_to": ["z:1"],
         "no_cache_stages": ["first"],
         "hosts": {"db": "10.0.0.1"},
         "shm_bytes": 1 << 20,

@@ -46,10 +46,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     add("--target", default="", metavar="STAGE", help="build up to this stage")
     network_help = "network mode for RUN: default, host or none"
     add("--network", default="", metavar="MODE", choices=("default", "host", "none"), help=network_help)
-    add("--platform", default="", metavar="OS/ARCH", help="target platform (default: the node's platform)")
+    repeatable("--platform", metavar="OS/ARCH,...", help="target platforms (default: the node's); several need --push")
+    add("--push", action="store_true", help="push the image to the registry in each of its names")
     add("--no-cache", action="store_true", help="do not use the build cache")
     repeatable("--no-cache-filter", metavar="STAGE", help="do not use the cache for this stage (repeatable)")
-    repeatable("--cache-from", metavar="IMAGE", help="use a local or remote image as a cache source")
+    repeatable("--cache-from", metavar="NAME", help="reuse the steps of a shared cache or an image")
+    repeatable("--cache-to", metavar="NAME", help="write a shared cache with every stage to a registry")
     add("--pull", action="store_true", help="always check for newer base images")
     repeatable("--build-context", metavar="NAME=PATH", help="additional context: a directory or docker-image://IMAGE")
     repeatable("--ssh", metavar="default|ID[=SOCKET]", help="forward an SSH agent to RUN --mount=type=ssh")
@@ -74,10 +76,12 @@ async def _build(arguments: argparse.Namespace, build: orch.Build) -> int:
         if result is None:
             async with connect(arguments) as cluster:
                 result = await cluster.images.build(build, node=arguments.node, on_event=show)
-    print(result.image_id)
+    # The image of one platform does not stand for all of them.
+    identifier = result.digest if len(build.platforms) > 1 else result.image_id
+    print(identifier)
     if arguments.iidfile:
         with path_errors(f"write {arguments.iidfile}"):
-            await asyncio.to_thread(Path(arguments.iidfile).write_text, result.image_id)
+            await asyncio.to_thread(Path(arguments.iidfile).write_text, identifier)
     return EXIT_OK
 
 
@@ -125,10 +129,12 @@ def build_spec(arguments: argparse.Namespace) -> orch.Build:
         labels=parse_pairs(arguments.label, "label"),
         target=arguments.target,
         network=arguments.network,
-        platforms=_split([arguments.platform]),
+        platforms=_split(arguments.platform),
+        push=arguments.push,
         no_cache=arguments.no_cache,
         no_cache_stages=_split(arguments.no_cache_filter),
         cache_from=_caches("--cache-from", arguments.cache_from),
+        cache_to=_caches("--cache-to", arguments.cache_to),
         pull=arguments.pull,
         allow=_split(arguments.allow),
         agents={name or "default": path for name, _, path in (text.partition("=") for text in arguments.ssh)},

@@ -1,0 +1,74 @@
+"""Limits the time that a build waits for the registry of a shared cache."""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TypeVar
+
+from orch_images.registry.download import PullStopped
+from orch_images.registry.errors import RegistryUnreachable
+from orch_images.registry.meter import Transfer
+from orch_proto import defaults
+
+T = TypeVar("T")
+_POLL_S = 0.1
+
+
+class Watchdog:
+    """Runs one transfer in a thread, and abandons it if it stalls.
+
+    The registry client's own timeouts are not enough. They add up over endpoints and attempts, and each byte renews
+    them.
+
+    Args:
+        is_stopped: returns whether the build no longer needs the transfer.
+    """
+
+    def __init__(self, is_stopped: Callable[[], bool] = lambda: False) -> None:
+        self._is_stopped = is_stopped
+        self._is_abandoned = False
+        self._deadline_s = 0.0
+        self._bytes = 0
+        self._last_done_bytes = 0
+
+    def run(self, transfer: Callable[[], T]) -> T:
+        """Returns the result of a transfer, or raises its error.
+
+        Raises:
+            RegistryUnreachable: it has stalled.
+            PullStopped: the build no longer needs it.
+        """
+        self.renew()
+        pool = ThreadPoolExecutor(1, thread_name_prefix="cache")
+        try:
+            running = pool.submit(transfer)
+            while not wait([running], _POLL_S).done:
+                if self._is_stopped():
+                    raise PullStopped("the build has stopped")
+                if time.monotonic() > self._deadline_s:
+                    raise RegistryUnreachable(
+                        f"its registry has transferred less than {defaults.SHARED_CACHE_PROGRESS_BYTES} bytes in "
+                        f"{defaults.SHARED_CACHE_STALL_MS / 1000:g} s; check the registry"
+                    )
+            return running.result()
+        finally:
+            self._is_abandoned = True
+            pool.shutdown(wait=False)
+
+    def renew(self) -> None:
+        """Gives the transfer more time. Like `count`, it raises `PullStopped` to end one that was abandoned."""
+        self.count(defaults.SHARED_CACHE_PROGRESS_BYTES)
+
+    def count(self, size_bytes: int) -> None:
+        """Counts transferred bytes. Enough of them give the transfer more time."""
+        if self._is_abandoned:
+            raise PullStopped("the transfer was abandoned")
+        self._bytes += size_bytes
+        if self._bytes >= defaults.SHARED_CACHE_PROGRESS_BYTES:
+            self._bytes = 0
+            self._deadline_s = time.monotonic() + defaults.SHARED_CACHE_STALL_MS / 1000
+
+    def count_upload(self, transfer: Transfer) -> None:
+        """Counts the bytes since the last report of a push. Each layer and phase starts again at zero."""
+        self.count(max(transfer.done_bytes - self._last_done_bytes, 0))
+        self._last_done_bytes = transfer.done_bytes

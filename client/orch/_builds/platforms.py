@@ -1,0 +1,118 @@
+"""Splits a build that pushes into runs, one for each platform, and chooses their nodes. See decision 106."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from dataclasses import replace
+
+from orch._builds.request import encode_request
+from orch._builds.session import OnEvent
+from orch._builds.source import BuildSource
+from orch._builds.transports import run_through_manager
+from orch._cluster import ClusterHandle
+from orch._connection.connection import Connection
+from orch._objects import Objects, require_lists
+from orch_model.builds.events import BuildEvent, BuildEventKind
+from orch_model.builds.spec import Build, BuildResult, PlatformRun
+from orch_model.images.platforms import ImagePlatform, can_run, has_variant
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_PAUSE
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+_OLD_NODE = "the node's version of orch does not push from builds"
+
+
+async def build_and_push(
+    connection: Connection, build: Build, source: BuildSource, node: str, on_event: OnEvent
+) -> BuildResult:
+    """Runs a build that pushes its image or a cache. If `node` is set, it builds all platforms."""
+    what = f"cannot push {build.image or 'the image'}"
+    if build.push and not build.names:
+        raise InvalidArgument(what, "it has no name", "name it with --tag REGISTRY/NAME:TAG")
+    # An image that is not pushed has one run, on the node where its user looks for it.
+    platforms: Sequence[ImagePlatform | None] = [None]
+    if build.push and build.platforms:
+        platforms = _distinct_platforms(build)
+    nodes = await _usable_nodes(connection) if any(platforms) and not node else []
+    progress = _Progress(on_event)
+    result = BuildResult("")
+    for platform in platforms:
+        run = replace(build, platforms=[str(platform)]) if platform else build
+        if len(platforms) > 1:
+            run = PlatformRun(**vars(run), earlier=result.manifests or {}, is_last=platform == platforms[-1])
+            progress.start_run(str(platform))
+        chosen = choose_node(nodes, platform) if platform else None
+        if chosen:
+            await progress.say(BuildEventKind.NOTE, f"building {platform} on {chosen.description.hostname}")
+        request = await encode_request(run, source, progress=on_event is not None)
+        result = await run_through_manager(connection, chosen.id if chosen else node, request, source, progress.show)
+        if result.manifests is None and build.push:
+            raise FailedPrecondition(what, _OLD_NODE, "upgrade it, or choose another with orch build --node")
+        if result.manifests is None:
+            await progress.say(BuildEventKind.WARNING, f"cannot write the cache: {_OLD_NODE}; upgrade it")
+    return result
+
+
+def choose_node(nodes: Sequence[Node], platform: ImagePlatform) -> Node | None:
+    """Returns the first node with a platform's architecture, or else the first that runs its 32-bit programs."""
+    fallback = None
+    for node in nodes:
+        described = node.description.platform
+        own = ImagePlatform.of(described.os, described.architecture, described.variant)
+        if can_run(own.architecture, platform.architecture) and has_variant(own, platform):
+            if own.architecture == platform.architecture:
+                return node
+            fallback = fallback or node
+    return fallback
+
+
+async def _usable_nodes(connection: Connection) -> list[Node]:
+    """Returns the nodes that accept work: the usual one, and then the others in an order that finds caches again."""
+    nodes = [
+        node
+        for node in await Objects(connection, Node).list()
+        if node.status.state == NODE_STATE_READY
+        and node.spec.availability not in (NODE_AVAILABILITY_PAUSE, NODE_AVAILABILITY_DRAIN)
+        and not node.description.problems
+    ]
+    # A worker's socket lists only that node, and knows nothing about the cluster.
+    usual_id = (await ClusterHandle(connection).info()).node_id if len(nodes) > 1 else ""
+    return sorted(nodes, key=lambda node: (node.id != usual_id, node.description.hostname, node.id))
+
+
+def _distinct_platforms(build: Build) -> list[ImagePlatform]:
+    require_lists(platforms=build.platforms)
+    try:
+        return list(dict.fromkeys(map(ImagePlatform.parse, build.platforms)))
+    except ValueError as error:
+        raise InvalidArgument(f"cannot build {build.image or 'the image'}", str(error)) from error
+
+
+class _Progress:
+    """Joins the events of the runs. Each run numbers its steps from 1."""
+
+    def __init__(self, on_event: OnEvent) -> None:
+        self._on_event = on_event
+        self._platform = ""
+        self._earlier_steps = 0
+        self._last_step = 0
+
+    def start_run(self, platform: str) -> None:
+        self._platform = platform
+        self._earlier_steps = self._last_step
+
+    async def say(self, kind: BuildEventKind, text: str) -> None:
+        await self.show(BuildEvent(kind, 0, text))
+
+    async def show(self, event: BuildEvent) -> None:
+        if event.step:
+            event = replace(event, step=event.step + self._earlier_steps)
+            self._last_step = max(self._last_step, event.step)
+        if event.kind is BuildEventKind.STARTED and self._platform:
+            # As in BuildKit: "[linux/arm64 build 2/4] RUN make".
+            rest = f" {event.text[1:]}" if event.text.startswith("[") else f"] {event.text}"
+            event = replace(event, text=f"[{self._platform}{rest}")
+        handled = self._on_event(event) if self._on_event else None
+        if inspect.isawaitable(handled):
+            await handled

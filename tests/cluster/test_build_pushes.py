@@ -1,0 +1,80 @@
+"""Builds that push images and shared caches to a registry that requires a login."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.commands import records
+from cluster.node_registry import registry_on_first_node
+from cluster.playground_driver import Playground
+from unit.images.registries import USER, needs_registry
+
+pytestmark = [pytest.mark.promise, needs_registry]
+DOCKERFILE = """\
+FROM --platform=$BUILDPLATFORM test:1 AS make
+ARG TARGETARCH
+RUN cat /proc/sys/kernel/random/uuid >/made
+FROM {base}
+COPY --from=make /made /
+"""
+
+
+@pytest.fixture(scope="module")
+def host(playground: Playground) -> Iterator[str]:
+    """The registry's address. The cluster is logged in to it."""
+    with registry_on_first_node(playground, requires_login=True) as registry:
+        playground.orch("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin", stdin=USER[1])
+        yield registry.host
+        playground.orch("logout", "--cluster", registry.host)
+
+
+def test_the_cache_of_a_stack_file_travels(playground: Playground, host: str, tmp_path: Path) -> None:
+    """A node that has lost the image and its own cache runs no stage again."""
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE.format(base="test:1"))
+    cache = f"type=registry,ref={host}/cache:1"
+    (tmp_path / "stack.yml").write_text(
+        f"services: {{app: {{image: 'travel:1', scale: 0, "
+        f"build: {{context: ., cache_from: ['{cache}'], cache_to: ['{cache},mode=max']}}}}}}"
+    )
+    made = set()
+    for _ in range(2):
+        playground.orch("deploy", "--build", "--name", "travel", str(tmp_path / "stack.yml"))
+        made.add(playground.orch("run", "--rm", "--network", "none", "travel:1", "cat", "/made").stdout)
+        playground.orch("stack", "rm", "travel")
+        playground.orch("image", "rm", "-f", "travel:1")
+        playground.orch("builder", "prune", "-f")
+    assert len(made) == 1
+
+
+def test_several_platforms_are_pushed_and_audited(playground: Playground, host: str, tmp_path: Path) -> None:
+    """The name stands for an index in the registry, and for nothing on the node."""
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE.format(base="scratch"))
+    name = f"{host}/both:1"
+    build = ("build", "--platform", "linux/arm64,linux/amd64", "-t", name, str(tmp_path))
+    assert "add --push" in playground.orch(*build, ok=False).stderr
+    digest = playground.orch(*build, "--push").stdout.strip()
+    assert playground.orch("image", "inspect", name, ok=False).status
+    for platform in ("linux/arm64", "linux/amd64"):
+        pulled = playground.orch("pull", "--platform", platform, name)
+        assert digest in pulled.stdout + pulled.stderr
+    assert records(playground, f"action=build image {name} and push {name} on {playground.node.hostname}")
+
+
+def test_a_team_pushes_nothing(playground: Playground, host: str, tmp_path: Path) -> None:
+    """As with orch push, not even under its own names. It can read a cache, and writing one is a warning."""
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE.format(base="scratch"))
+    theirs, new = f"{host}/shared:admin", f"{host}/shared:team"
+    playground.orch("build", "--no-cache", "--cache-to", theirs, str(tmp_path))
+    with playground.team("red"):
+        member = playground.user("rita", "--team=red")
+        for name in ("red_app:1", new):
+            refusal = playground.orch("build", "--push", "-t", name, str(tmp_path), env=member, ok=False)
+            assert "a push to a registry" in refusal.stderr
+        output = playground.orch("build", "--cache-from", theirs, "--cache-to", new, str(tmp_path), env=member).stderr
+    assert output.count("CACHED") == 2
+    assert f"WARNING: cannot write the cache {new}" in output
+    assert "no such image" in playground.orch("pull", new, ok=False).stderr
+    assert not [record for record in records(playground, f"action=push {new}") if record["decision"] != "denied"]
