@@ -11,7 +11,7 @@ from typing import Any
 from orch_images import digests
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS
-from orch_model.images.platforms import ImagePlatform
+from orch_model.images.platforms import ANY_PLATFORM, ImagePlatform
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -52,6 +52,11 @@ class ImageIndex:
     """A list of manifests and nested indexes."""
 
     entries: tuple[Descriptor, ...]
+
+    def platforms(self) -> list[ImagePlatform]:
+        """Returns the platforms that it offers. An entry without one, such as a nested index, may be for any."""
+        stated = (entry.platform or ANY_PLATFORM for entry in self.entries)
+        return [platform for platform in stated if platform.os != "unknown"]  # without attestations
 
 
 class NotAnImage(ArchiveRefused):

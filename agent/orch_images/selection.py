@@ -42,6 +42,21 @@ def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool 
     return named if named in found else found[0]
 
 
+def offered_platforms(store: ImageStore, name: str, image: ImageInfo) -> list[ImagePlatform]:
+    """Returns the platforms of the digest or ID under which an image was found. Empty if they are not known here."""
+    digest = name.partition("@")[2]
+    if digest:
+        raw = store.blobs.find(digest)
+        if raw is None:
+            return []
+        document = manifests.read(raw, "")
+        if isinstance(document, manifests.ImageIndex):
+            return document.platforms()
+    elif name != image.id:
+        return []
+    return [ImagePlatform.single(image.config.os, image.config.architecture)]
+
+
 def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifests.ImageIndex]:
     if name.startswith("sha256:") and image.id.startswith(name):
         return  # an ID, which also reads as a tag of the repository "sha256"

@@ -154,8 +154,6 @@ def _update_pin(task: TaskSpec, seen: TaskSpec, sent: TaskSpec) -> None:
     if is_forced or (old.image, old.image_digest) != (new.image, new.image_digest):
         task.container.image = new.image
         task.container.image_digest = new.image_digest
-        if task.placement.image_architecture:
-            task.placement.image_architecture = ""
 
 
 def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:

@@ -274,6 +274,7 @@ class ImageInspectResult(_message.Message):
     CONFIG_JSON_FIELD_NUMBER: _builtins.int
     LAYER_BYTES_FIELD_NUMBER: _builtins.int
     CHAIN_IDS_FIELD_NUMBER: _builtins.int
+    PLATFORMS_FIELD_NUMBER: _builtins.int
     config_json: _builtins.bytes
     """The OCI image configuration."""
     @_builtins.property
@@ -286,6 +287,10 @@ class ImageInspectResult(_message.Message):
     def chain_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The chain ID of each layer, base layer first."""
 
+    @_builtins.property
+    def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
+        """If the reference is a digest or an ID: the platforms that it offers, including those that the node has not pulled."""
+
     def __init__(
         self,
         *,
@@ -293,10 +298,11 @@ class ImageInspectResult(_message.Message):
         config_json: _builtins.bytes = ...,
         layer_bytes: _abc.Iterable[_builtins.int] | None = ...,
         chain_ids: _abc.Iterable[_builtins.str] | None = ...,
+        platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_ids", b"chain_ids", "config_json", b"config_json", "image", b"image", "layer_bytes", b"layer_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_ids", b"chain_ids", "config_json", b"config_json", "image", b"image", "layer_bytes", b"layer_bytes", "platforms", b"platforms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -490,11 +496,14 @@ class ImageResolveCall(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     DESCRIBE_FIELD_NUMBER: _builtins.int
     WITH_PORTS_FIELD_NUMBER: _builtins.int
+    KNOWN_DIGEST_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     describe: _builtins.bool
     """Also return the manifest's descriptor and the platforms, which can take another request."""
     with_ports: _builtins.bool
     """Also return the ports that the image exposes. Not together with `describe`."""
+    known_digest: _builtins.str
+    """With `describe`: the digest, as in "sha256:…", of an image whose platforms the caller does not need."""
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
         """The cluster's credentials. If unset, the node uses its own."""
@@ -506,10 +515,11 @@ class ImageResolveCall(_message.Message):
         login: Global___RegistryLogin | None = ...,
         describe: _builtins.bool = ...,
         with_ports: _builtins.bool = ...,
+        known_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "login", b"login", "reference", b"reference", "with_ports", b"with_ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "known_digest", b"known_digest", "login", b"login", "reference", b"reference", "with_ports", b"with_ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

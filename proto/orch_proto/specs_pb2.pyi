@@ -803,6 +803,7 @@ class TaskSpec(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     FORCE_UPDATE_FIELD_NUMBER: _builtins.int
     POD_VERSION_FIELD_NUMBER: _builtins.int
+    IMAGE_PLATFORMS_FIELD_NUMBER: _builtins.int
     DISCONNECT_GRACE_MS_FIELD_NUMBER: _builtins.int
     STANDALONE_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
@@ -827,6 +828,12 @@ class TaskSpec(_message.Message):
         """The limit is as many as the network process connects a task to."""
 
     @_builtins.property
+    def image_platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
+        """The platforms that the pinned image offers. Empty if they are unknown. One without an architecture runs anywhere.
+        The manager sets them, and ignores a client's value.
+        """
+
+    @_builtins.property
     def standalone(self) -> Global___StandaloneConfig:
         """Set for a container outside any service. It is stored as a one-replica service that service lists omit.
         Raising force_update begins a new run.
@@ -849,13 +856,14 @@ class TaskSpec(_message.Message):
         networks: _abc.Iterable[_types_pb2.NetworkAttachmentConfig] | None = ...,
         force_update: _builtins.int = ...,
         pod_version: _builtins.int = ...,
+        image_platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
         disconnect_grace_ms: _builtins.int = ...,
         standalone: Global___StandaloneConfig | None = ...,
         grants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "grants", b"grants", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "pod_version", b"pod_version", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "grants", b"grants", "image_platforms", b"image_platforms", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "pod_version", b"pod_version", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,7 +59,14 @@ SAMPLES = {
     "canary": ("", "canary {replicas: 1}"),
     "idle_after_ms": (ROUTE, "idle_after_ms: 3600000"),
 }
-NOT_IN_STACKS = {"task.force_update", "task.grants", "task.pod_version", "task.standalone", "standalone_state"}
+NOT_IN_STACKS = {
+    "task.force_update",
+    "task.grants",
+    "task.image_platforms",
+    "task.pod_version",
+    "task.standalone",
+    "standalone_state",
+}
 
 
 def version(fields: str) -> StackSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 
 from orch_agent.image_jobs.peers import ImagePeers
@@ -12,7 +12,9 @@ from orch_images import reference
 from orch_images.model import ImageInfo, write_config
 from orch_images.registry.credentials import to_login
 from orch_images.registry.pull import describe, exposed_ports, resolve
+from orch_images.selection import offered_platforms
 from orch_images.store import ImageStore
+from orch_model.images.platforms import ImagePlatform
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
@@ -77,6 +79,7 @@ class ImageCalls:
             chain_ids=image.chain_ids,
             config_json=config_json,
             layer_bytes=[layer.size_bytes if layer else 0 for layer in layers],
+            platforms=_platforms(offered_platforms(self._store, call.reference, image)),
         )
 
     def remove(self, call: calls.ImageRemoveCall) -> calls.ImageRemoveResult:
@@ -97,14 +100,18 @@ def resolve_in_registry(call: calls.ImageResolveCall) -> calls.ImageResolveResul
         pinned = resolve(call.reference, login=login)
         ports = exposed_ports(pinned, login) if call.with_ports else ()
         return calls.ImageResolveResult(pinned_reference=pinned, exposed_ports=[port[:32] for port in ports[:256]])
-    found, platforms = describe(call.reference, login)
+    found, platforms = describe(call.reference, login, call.known_digest)
     return calls.ImageResolveResult(
         pinned_reference=f"{reference.parse(call.reference).name}@{found.digest}",
         manifest=calls.ManifestDescriptor(
             digest=found.digest, size_bytes=found.size_bytes, media_type=found.media_type
         ),
-        platforms=[_platform(platform.os, platform.architecture, platform.variant) for platform in platforms],
+        platforms=_platforms(platforms),
     )
+
+
+def _platforms(platforms: Iterable[ImagePlatform]) -> list[types.Platform]:
+    return [_platform(each.os, each.architecture, each.variant) for each in platforms]
 
 
 def _platform(system: str, architecture: str, variant: str) -> types.Platform:

@@ -22,6 +22,7 @@ from orch_images.registry import credentials
 from orch_images.registry.client import FetchedManifest, RegistryClient
 from orch_images.registry.credentials import Login
 from orch_images.registry.download import Downloads, PullStopped
+from orch_images.registry.errors import RegistryError
 from orch_images.registry.meter import Meter, OnTransfer, Phase, Transfer
 from orch_images.registry.pace import BUSY_WAIT_S, BusyBackoff
 from orch_images.registry.settings import Settings, read_settings
@@ -48,8 +49,10 @@ def resolve(name: str, settings: Settings | None = None, login: Login | None = N
     return replace(requested, tag=None, digest=found.digest).canonical
 
 
-def describe(name: str, login: Login | None = None) -> tuple[Descriptor, list[ImagePlatform]]:
+def describe(name: str, login: Login | None = None, known_digest: str = "") -> tuple[Descriptor, list[ImagePlatform]]:
     """Returns the manifest or index that a name refers to in its registry, and the platforms that it offers.
+
+    The platform of a single image is in its config. It is left out if that request fails, or for `known_digest`.
 
     Raises:
         ImageError: the name or the manifest is malformed, or a request failed.
@@ -58,11 +61,13 @@ def describe(name: str, login: Login | None = None) -> tuple[Descriptor, list[Im
     with closing(RegistryClient(requested, read_settings(), credentials.preferring(login))) as client:
         found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
         top = manifests.read(found.raw, found.media_type)
-        if isinstance(top, Manifest):
-            platforms = [read_config(client.document(top.config)).config.platform]
-        else:
-            # An index lists its attestations under the platform "unknown".
-            platforms = [entry.platform for entry in top.entries if entry.platform and entry.platform.os != "unknown"]
+        platforms = []
+        if isinstance(top, manifests.ImageIndex):
+            platforms = top.platforms()
+        elif found.digest != known_digest:
+            with suppress(RegistryError):  # blobs often come from another host, which only the workers may reach
+                config = read_config(client.document(top.config)).config
+                platforms = [ImagePlatform.single(config.os, config.architecture)]
     return Descriptor(found.digest, len(found.raw), found.media_type), platforms
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
+from typing import Final
 
 #: Requests an image that runs on every CPU of a node's architecture. Builds use it for base images.
 PORTABLE = "local"
@@ -55,6 +56,11 @@ class ImagePlatform:
         return ImagePlatform(system.lower() or "linux", architecture, _SYNONYMS.get((architecture, variant), variant))
 
     @staticmethod
+    def single(system: str, architecture: str) -> ImagePlatform:
+        """Returns the platform of an image that no index lists. Nodes ignore its variant, which many configs omit."""
+        return replace(ImagePlatform.of(system, architecture), variant="")
+
+    @staticmethod
     def parse(text: str) -> ImagePlatform:
         """Parses `[linux/]ARCHITECTURE[/VARIANT]`.
 
@@ -87,6 +93,10 @@ def requested_platform(text: str, node_architecture: str) -> ImagePlatform:
     if text.lower() in ("", PORTABLE, "linux"):
         return ImagePlatform.of("linux", node_architecture)
     return ImagePlatform.parse(text)
+
+
+#: The platform of an image that states none.
+ANY_PLATFORM: Final = ImagePlatform("linux", "")
 
 
 def normal_architecture(name: str) -> str:

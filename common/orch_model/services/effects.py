@@ -27,7 +27,8 @@ SETTINGS: Final = frozenset((EFFECT_SETTING, EFFECT_TUNING))
 REVISION: Final = frozenset(Effect.values()) - SETTINGS
 _NEW_TASKS: Final = frozenset((EFFECT_REPLACES, EFFECT_RESIZES))
 _PROGRAM: Final = REVISION - {EFFECT_IN_PLACE, EFFECT_REROUTES}
-_RESTART_COUNTER: Final = "task.force_update"
+#: A restart leaves nothing to undo, and neither does learning the platforms of an image.
+_NOT_LASTING: Final = ("task.force_update", "task.image_platforms")
 _PLATFORMS: Final = "task.placement.platforms"
 
 
@@ -75,8 +76,8 @@ def _image_selectors(spec: ServiceSpec) -> list[Platform]:
 
 
 def lasting_effects(old: ServiceSpec, new: ServiceSpec) -> set[Effect.ValueType]:
-    """Returns the effects of a change, except that of a restart, which leaves nothing to undo."""
-    return {effect for path, effect in changes(old, new).items() if path != _RESTART_COUNTER}
+    """Returns the effects of a change, except those that leave nothing to undo."""
+    return {effect for path, effect in changes(old, new).items() if path not in _NOT_LASTING}
 
 
 def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:

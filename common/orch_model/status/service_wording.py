@@ -237,6 +237,9 @@ def _without_node(task: Task, cause: str) -> Finding:
     if "device" in filters:
         advice = "Describe the devices in /etc/cdi on a node that has them, or ask for others."
         return Finding("placement", "lacks its devices", cause, advice)
+    if "platform" in filters:
+        advice = "Build or choose an image for the platform of your nodes, or add a node that can run this one."
+        return Finding("placement", "has no node for its platform", cause, advice)
     if "volume" in filters:
         advice = "Wait if the volume is being moved or restored. Otherwise use the commands that the cause names."
         return Finding("volume", "cannot use a copy of its volume", cause, advice, "orch volume ls")

@@ -38,6 +38,7 @@ from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
 from orch_manager.state import task_states
 from orch_manager.state.containers import is_stopped_container
+from orch_manager.state.image_platforms import with_old_form
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
@@ -133,7 +134,10 @@ def completed_spec(
 
 def respelled(spec: ServiceSpec, current: Service | None) -> ServiceSpec:
     """Returns a pinned spec in the spelling of the stored one, so that either client can redeploy a stack unchanged."""
-    return with_current_spelling(spec, current.spec) if current and current.stack_id else spec
+    if current is None:
+        return spec
+    spec = with_old_form(spec, current.spec)
+    return with_current_spelling(spec, current.spec) if current.stack_id else spec
 
 
 def admit_services(

@@ -36,6 +36,7 @@ from orch_manager.api.stacks import pruning
 from orch_manager.api.stacks.history import RequestOrigin
 from orch_manager.api.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.api.stacks.membership import StackMembership, current_author
+from orch_manager.api.stacks.platform_lookup import PlatformLookup
 from orch_manager.api.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.api.stacks.snapshots import declaration
 from orch_manager.api.stacks.specs import without_labels, without_tunables
@@ -58,6 +59,7 @@ from orch_manager.releases.pod_versions import Member, join_pod, rollbacks_of_ma
 from orch_manager.releases.pods import steered_service
 from orch_manager.releases.promotion import with_requested_promotion
 from orch_manager.state.containers import remove_container
+from orch_manager.state.image_platforms import set_platforms, with_platforms_of
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import owner_of, owner_of_new, stack_label
@@ -243,6 +245,7 @@ class ObjectApi:
         def check() -> tuple[ServiceSpec, list[str]]:
             spec = completed_spec(self._store, desired, current, self._find_stored)
             drop_backup_labels(spec)
+            set_platforms(spec.task, ())  # the client may have changed the pin
             if current is None:
                 check_name_is_free(self._store, spec, what)
             model = model_of(self._store, spec, current)
@@ -271,6 +274,7 @@ class ObjectApi:
             running=pulled,
             credentials_for=login,
         )
+        facts.pins = await PlatformLookup(self._store, self._calls, [spec], login).completed(facts.pins)
         apply_pins(facts.pins, spec.task)
         await read_exposed_ports(self._calls, [spec], facts, what, login)
         set_route_ports(spec, current, facts.pins, what)
@@ -367,6 +371,8 @@ class ObjectApi:
         old = transaction.get(type(update.current), update.current.id)
         pod = pod_services(transaction, old) if isinstance(old, Service) else []
         new, warnings = self._write_update(update, transaction)
+        if isinstance(old, Service) and isinstance(new, Service):
+            old = with_platforms_of(old, new.spec.task)
         self._membership.record(transaction, old, new, origin)
         for mate in pod:
             changed = transaction.edit(Service, mate.id)
@@ -401,7 +407,7 @@ class ObjectApi:
             spec = restart_or_rollback_spec(item, update.verb, what, force=request.force)
         return write_spec(
             transaction,
-            item,
+            with_platforms_of(item, spec.task),
             spec,
             what,
             membership=self._membership,

@@ -39,6 +39,12 @@ RESTORED_NODE_GRACE_MS: Final = _group.add(
 IMAGE_COPIES_CHECK_MS: Final = _group.add(
     "check that a built image is on two nodes", 600_000, "ms", "default", "also when one of them goes down"
 )
+IMAGE_PLATFORMS: Final = _group.add(
+    "platforms of an image", 64, "count", "limit", "each task stores them; an image with more may go to any node"
+)
+IMAGE_PLATFORMS_WAIT_MS: Final = _group.add(
+    "lookup of the platforms of a digest", 5_000, "ms", "limit", "for nodes, and again for the registry"
+)
 IMAGE_COPY_RETRY_MS: Final = _group.add(
     "retry of a built image's second copy", 60_000, "ms", "default", "each attempt may transfer the whole image"
 )

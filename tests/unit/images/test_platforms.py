@@ -14,9 +14,9 @@ from orch_images import files, host_platform
 from orch_images.errors import ArchiveRefused, ImageNotFound
 from orch_images.export import ArchiveWriter
 from orch_images.model import ImageInfo
-from orch_images.registry.pull import pull
+from orch_images.registry.pull import describe, pull
 from orch_images.registry.settings import Settings
-from orch_images.selection import select
+from orch_images.selection import offered_platforms, select
 from orch_images.store import ImageStore
 from orch_model.images.platforms import ImagePlatform, can_run
 from unit.images.archives import OCI_INDEX, OCI_MANIFEST, config_of, digest, entry, tar
@@ -78,6 +78,40 @@ def test_best_supported_image_is_taken(
     members = [entry(f"blobs/sha256/{digest(raw)[7:]}", raw) for raw in blobs]
     layout = tar(entry("index.json", json.dumps({"manifests": [top]}).encode()), *members)
     assert [item.id for item in store.load(io.BytesIO(layout))] == [info.id]
+
+
+@pytest.mark.parametrize(
+    ("tree", "offered"),
+    [
+        (["amd64", "arm/v6"], ["linux/amd64", "linux/arm/v6"]),
+        (["riscv64", ["amd64"]], ["linux/riscv64", "linux"]),
+        ("amd64/v3", ["linux/amd64"]),
+    ],
+)
+def test_a_node_and_the_registry_agree_on_the_platforms_of_a_digest(
+    store: ImageStore, registry: FaultyRegistry, tree: str | list[Any], offered: list[str]
+) -> None:
+    """They include those that the node has not pulled, and never exclude a node that would accept the image."""
+    pin = f"{registry.host}/app@{publish(registry, tree)['digest']}"
+    assert [str(each) for each in describe(pin)[1]] == offered
+    info = pulled(store, registry)
+    assert [str(each) for each in offered_platforms(store, pin, info)] == offered
+    assert [str(each) for each in offered_platforms(store, info.id, info)] == ["linux/amd64"]
+
+
+def test_a_known_digest_is_described_with_one_request(registry: FaultyRegistry) -> None:
+    """That is what it takes to resolve the tag."""
+    known = publish(registry, "amd64")["digest"]
+    assert describe(f"{registry.host}/app:1", known_digest=known)[0].digest == known
+    assert [path for path, _ in registry.seen] == ["/v2/app/manifests/1"]
+
+
+def test_a_tag_resolves_although_its_config_is_out_of_reach(registry: FaultyRegistry) -> None:
+    """The platform then stays unknown."""
+    published = publish(registry, "amd64")["digest"]
+    registry.blobs_at = "127.0.0.1:1"
+    found, platforms = describe(f"{registry.host}/app:1")
+    assert (found.digest, platforms) == (published, [])
 
 
 def test_requested_platform(store: ImageStore, registry: FaultyRegistry) -> None:

@@ -17,6 +17,7 @@ from orch_images.store import ImageStore
 from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.image_sources import mark_unconfirmed
+from orch_model.images.platforms import ImagePlatform
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node
@@ -96,11 +97,11 @@ def test_differing_images_cause_a_warning() -> None:
 
 
 def test_built_image_pins_architecture() -> None:
-    """An image ID ties tasks to one architecture, but a registry digest does not."""
+    """An image ID ties tasks to one architecture. What a node has pulled says nothing about the rest of a digest."""
     built, pulled = image("sha256:built"), image("sha256:pulled", INDEX)
     for item in (built, pulled):
         item.platform.architecture = "arm64"
-    assert found(built).pins == {"r.example/web:1": Pin("sha256:built", "arm64")}
+    assert found(built).pins == {"r.example/web:1": Pin("sha256:built", (ImagePlatform("linux", "arm64"),))}
     assert found(pulled).pins == {"r.example/web:1": Pin(INDEX)}
 
 

@@ -159,8 +159,28 @@ def test_constraints_compare_as_swarm_does(constraint: str, fits: bool) -> None:
     assert where([task], cluster(node("a", disk="ssd"))) == {"a" if fits else "": 1}
 
 
+@pytest.mark.parametrize(
+    ("offered", "reason"),
+    [
+        ("linux/riscv64/ linux/amd64/v2", ""),
+        ("linux/386/", ""),
+        ("linux/riscv64/ linux//", ""),
+        ("linux/amd64/v3", "image is for linux/amd64/v3, not for linux/amd64/v2"),
+        ("windows/amd64/ linux/arm/v7", "image is for windows/amd64, linux/arm/v7, not for linux/amd64"),
+    ],
+)
+def test_a_node_must_run_one_platform_of_the_image(offered: str, reason: str) -> None:
+    """The rules are those by which a node selects from an index."""
+    only, task = node("a"), pending("1")
+    only.description.platform.variant = "v2"
+    for system, architecture, variant in (each.split("/") for each in offered.split()):
+        task.spec.image_platforms.add(os=system, architecture=architecture, variant=variant)
+    (placed,) = place([task], cluster(only), NOW_MS).placements
+    assert f"({reason} on 1 node)" in placed.reason if reason else placed.node_id == "a"
+
+
 def test_image_architecture_restricts_nodes() -> None:
-    """A built or loaded image runs only on its own architecture, under either alias."""
+    """A built or loaded image of 0.1.0 runs only on its own architecture, under either alias."""
     arm = node("a")
     arm.description.platform.architecture = "aarch64"
     task = pending("1")

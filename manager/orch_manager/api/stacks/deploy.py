@@ -40,6 +40,7 @@ from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.service_outcomes import retry_if_unwell
 from orch_manager.releases.stack_versions import last_that_ran
+from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import copy_of
@@ -113,6 +114,8 @@ class DeploymentPlanner:
         self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
         #: Services that are written although their spec stays the same, such as for a new run or a resumed update.
         self._same_spec_updates: list[Service] = []
+        #: Services that have learned the platforms of their image. They are written even if nothing else changes.
+        self._informed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
         self._stack = self._current_stack()
@@ -173,6 +176,8 @@ class DeploymentPlanner:
                     note_restored_release(item, has_run=version_has_run(self._restored))
         if self._replaced:
             self._adopt_counts()
+        written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
+        self._same_spec_updates += [service for service in self._informed if service.id not in written]
 
     def _admit_guards(self) -> None:
         declarers = [] if self._restored else [spec.annotations.name for spec in self._spec.services]
@@ -286,11 +291,24 @@ class DeploymentPlanner:
                 spec.mode.CopyFrom(current.spec.mode)
                 earlier = f"version {self._restored.number} had {_count(desired)}"
                 self._result.warnings.append(f"service {name} stays scaled to {_count(spec)}; {earlier}")
-            return ServiceWrite(respelled(spec, current), current)
-        retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
-        apply_pins({**self._pins, **retained}, spec.task)
-        set_route_ports(spec, current, self._pins, self._what)
-        return ServiceWrite(respelled(spec, current), current, from_file=True)
+        else:
+            apply_pins(self._pins_for(current), spec.task)
+            set_route_ports(spec, current, self._pins, self._what)
+        if current is not None:
+            informed = with_platforms_of(current, spec.task)
+            if informed is not current:
+                self._informed.append(informed)
+            current = informed
+        return ServiceWrite(respelled(spec, current), current, from_file=self._restored is None)
+
+    def _pins_for(self, current: Service | None) -> dict[str, Pin]:
+        """Returns the pins for a service. It keeps its own unless the request resolves all images again."""
+        pins = dict(self._pins)
+        if current and self._request.resolve_image in ("changed", "never"):
+            for image, own in pins_of(current.spec.task).items():
+                if image not in pins or pins[image].digest != own.digest:  # the same pin may have more facts by now
+                    pins[image] = own
+        return pins
 
     def _keeps_count(self, restored: ServiceSpec, current: Service) -> bool:
         """Returns whether a rollback leaves a replica count alone, because it was set apart from any release."""

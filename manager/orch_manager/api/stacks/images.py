@@ -12,9 +12,10 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state.image_platforms import Platforms, from_report, of_architecture, platforms_of, set_platforms
 from orch_manager.state.image_sources import is_trusted, may_be_source
 from orch_model.images.image_mounts import image_mounts
 from orch_model.images.references import can_pin, unambiguous
@@ -40,6 +41,7 @@ _POLL_S: Final = 0.05
 _REGISTRY_WAIT_S: Final = 15.0
 _REGISTRY_NODES: Final = 2
 _CONCURRENT_LOOKUPS: Final = 64
+_Image = TypeVar("_Image")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,21 +50,20 @@ class Pin:
 
     #: The image ID, or a registry reference with a digest.
     digest: str
-    #: The required architecture. Empty if each node selects its own variant from the digest.
-    architecture: str = ""
+    #: The platforms that it offers. Empty if they are unknown.
+    platforms: Platforms = ()
     #: The TCP ports that the image exposes, if a route has asked for them.
     ports: frozenset[int] | None = None
 
     @staticmethod
     def from_task(spec: TaskSpec) -> Pin:
         """Returns the pin recorded in a task spec."""
-        return Pin(spec.container.image_digest, spec.placement.image_architecture)
+        return Pin(spec.container.image_digest, platforms_of(spec))
 
     def apply_to(self, spec: TaskSpec) -> None:
         """Records this pin in a task spec."""
         spec.container.image_digest = self.digest
-        if self.architecture or spec.placement.image_architecture:
-            spec.placement.image_architecture = self.architecture
+        set_platforms(spec, self.platforms)
 
 
 def pins_of(spec: TaskSpec) -> dict[str, Pin]:
@@ -142,8 +143,8 @@ async def resolve_images(
     if offline:
         facts.pins.update({reference: running.get(reference, Pin("(not resolved)")) for reference in requested})
     else:
-        responses = await _in_batches(
-            lambda reference: resolve_in_registry(calls, reference, what, credentials_for(reference)),
+        responses = await in_batches(
+            lambda key: resolve_in_registry(calls, key, what, credentials_for(key), running=running.get(key)),
             requested,
             return_exceptions=True,
         )
@@ -171,7 +172,7 @@ def _pin_responses(
     failures = {}
     for reference, response in responses.items():
         if isinstance(response, ImageResolveResult):
-            facts.pins[reference] = Pin(response.pinned_reference)
+            facts.pins[reference] = Pin(response.pinned_reference, from_report(response.platforms))
         elif isinstance(response, OrchError) and reference in running:
             facts.pins[reference] = running[reference]
             digest = running[reference].digest.rpartition("@")[2]
@@ -214,8 +215,8 @@ async def check_restorable(
             raise FailedPrecondition(what, why, "load it again, or build and deploy that version anew") from error
 
 
-async def _in_batches(
-    look_up: Callable[[str], Awaitable[Any]], references: Sequence[str], *, return_exceptions: bool = False
+async def in_batches(
+    look_up: Callable[[_Image], Awaitable[Any]], references: Sequence[_Image], *, return_exceptions: bool = False
 ) -> list[Any]:
     """Looks up images concurrently, but not so many that starting the calls would stall the event loop."""
     results: list[Any] = []
@@ -237,7 +238,7 @@ def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary
     # A node that received the image from a peer has only its ID, and must be able to pull the digest.
     pins = (_pin(reference, image) for image in images if image.id == latest.id)
     pin = max(pins, key=lambda pin: ("@" in pin) == may_pull)
-    facts.pins[reference] = Pin(pin, "" if "@" in pin else latest.platform.architecture)
+    facts.pins[reference] = Pin(pin, () if "@" in pin else of_architecture(latest.platform.architecture))
     if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
         facts.warnings.append(
             f"image {reference} differs between nodes: using {latest.id[:19]} from {latest.node_hostname}, "
@@ -286,14 +287,25 @@ def _may_pin_by_id(reference: str, image: ImageSummary) -> bool:
 
 
 async def resolve_in_registry(
-    calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None, *, with_ports: bool = False
+    calls: NodeCallClient,
+    reference: str,
+    what: str,
+    login: RegistryLogin | None,
+    *,
+    running: Pin | None = None,
+    with_ports: bool = False,
 ) -> ImageResolveResult:
     """Resolves a reference in its registry. Credentials go only to manager nodes, which have them anyway.
+
+    The result has the image's ports if they are asked for. Otherwise it has its platforms, unless `running` has them.
 
     Raises:
         FailedPrecondition: the image does not exist, or the registry is unreachable.
     """
     call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login, with_ports=with_ports))
+    call.image_resolve.describe = not with_ports
+    if running and running.platforms:
+        call.image_resolve.known_digest = running.digest.partition("@")[2]
     reason = "no node could reach its registry"
     nodes = [node for node in calls.ready_nodes() if login is None or node.role == NodeRole.NODE_ROLE_MANAGER]
     nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)  # a worker could answer with any digest
@@ -350,7 +362,7 @@ async def _search(
         absent = concerned(calls.unattached_nodes())
         nodes = [node for node in concerned(calls.ready_nodes()) if node.id not in asked]
         asked.update(node.id for node in nodes)
-        images = await _in_batches(partial(find, nodes), references)
+        images = await in_batches(partial(find, nodes), references)
         for reference, more in zip(references, images, strict=True):
             found[reference] += more
         is_complete = not any(to_ask(absent, reference) for reference in references)

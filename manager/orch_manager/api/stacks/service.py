@@ -19,6 +19,7 @@ from orch_manager.api.stacks.holds import describe_hold, write_hold
 from orch_manager.api.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.api.stacks.masking import masked
 from orch_manager.api.stacks.parts import Deployment
+from orch_manager.api.stacks.platform_lookup import PlatformLookup
 from orch_manager.api.stacks.rollback import version_to_restore
 from orch_manager.api.stacks.route_ports import read_exposed_ports
 from orch_manager.api.stacks.volume_warnings import external_without_data, volume_warnings
@@ -269,6 +270,7 @@ class StackApi:
             services = self._store.find(Service, stack_id=resolve(self._store, Stack, request.spec.name).id)
             tasks = (spec.task for spec in request.spec.services)
             await check_restorable(self._calls, tasks, (service.spec.task for service in services), what)
+            await PlatformLookup(self._store, self._calls, request.spec.services).complete_specs()
             images = _WantedImages()
         else:
             images = await in_thread(self._store, partial(self._check, request, what, unbuilt, read_only=read_only))
@@ -283,7 +285,11 @@ class StackApi:
             offline=read_only,
             credentials_for=login,
         )
-        await read_exposed_ports(self._calls, request.spec.services, facts, what, None if read_only else login)
+        registry_login = None if read_only else login
+        if restored is None:
+            lookup = PlatformLookup(self._store, self._calls, request.spec.services, registry_login)
+            facts.pins = await lookup.completed(facts.pins)
+        await read_exposed_ports(self._calls, request.spec.services, facts, what, registry_login)
         if not read_only:
             unknown = await in_thread(self._store, partial(external_without_data, self._store, request.spec))
             if unknown:
@@ -338,7 +344,7 @@ class StackApi:
             pins = pins_of(service.spec.task) if service is not None else {}
             for source in all_images(container):
                 digests.setdefault(source.image, set()).add(pins.get(source.image, Pin("")).digest)
-                # The pin of a task's own image wins over that of a mount, because it also has the architecture.
+                # The pin of a task's own image wins over that of a mount, because it also has the platforms.
                 has_priority = source is container or source.image not in running
                 if source.image in pins and has_priority:
                     running[source.image] = pins[source.image]

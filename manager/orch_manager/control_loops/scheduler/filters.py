@@ -9,11 +9,12 @@ from typing import Final, NamedTuple
 
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
+from orch_manager.state.image_platforms import Platforms, platforms_of
 from orch_model.access import privileges
 from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.devices import claim
 from orch_model.generic_resources import demands
-from orch_model.images.platforms import ImagePlatform, can_run, has_variant, normal_architecture
+from orch_model.images.platforms import ImagePlatform, can_run, has_variant
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.services.constraints import constraints_of, first_violated
@@ -22,8 +23,10 @@ from orch_model.templates.placeholders import NodeFacts, hostname_problem, task_
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Refusal, Task
-from orch_proto.types_pb2 import DeviceRequest
-from orch_support.text import counted
+from orch_proto.types_pb2 import DeviceRequest, Platform
+from orch_support.text import counted, first_few
+
+_NAMED_PLATFORMS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +39,11 @@ class Requirements:
     memory_bytes: int
     constraints: tuple[str, ...]
     preferences: tuple[str, ...]
-    #: Operating system, architecture and variant.
-    platforms: tuple[tuple[str, str, str], ...]
+    #: As the user wrote them. An empty part stands for any.
+    platforms: Platforms
     ports: tuple[HostPort, ...]
     max_replicas_per_node: int
-    image_architecture: str = ""
+    image_platforms: Platforms = ()
     #: Kind, count and required names of each generic resource.
     generic: tuple[tuple[str, int, frozenset[str]], ...] = ()
     devices: tuple[DeviceRequest, ...] = field(default=(), hash=False)
@@ -71,12 +74,12 @@ class Requirements:
             defers_devices=is_pinned(task) and awaits_start(task),
             constraints=constraints_of(task.spec),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
-            platforms=tuple((each.os, each.architecture, each.variant) for each in placement.platforms),
+            platforms=tuple(ImagePlatform(each.os, each.architecture, each.variant) for each in placement.platforms),
             ports=() if is_pinned(task) and awaits_start(task) else tuple(host_ports(task.endpoint.ports)),
             is_pinned=is_pinned(task),
             named_by_node=task if ".Node." in task.spec.container.hostname else None,
             max_replicas_per_node=placement.max_replicas_per_node,
-            image_architecture=normal_architecture(placement.image_architecture),
+            image_platforms=platforms_of(task.spec),
             privileges=privileges.required_by_task(task),
             protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
@@ -116,20 +119,30 @@ def _constraints(requirements: Requirements, info: NodeInfo) -> str:
 
 
 def _platform(requirements: Requirements, info: NodeInfo) -> str:
-    if not requirements.platforms and not requirements.image_architecture:
-        return ""
     own = info.node.description.platform
-    architecture = normal_architecture(own.architecture)
-    if not can_run(architecture, requirements.image_architecture):
-        return f"image is for {requirements.image_architecture}"
-    if not requirements.platforms:
-        return ""
+    offered = requirements.image_platforms
+    if offered and not any(_runs(own, each) for each in offered):
+        names = first_few([str(each) for each in offered], _NAMED_PLATFORMS)
+        return f"image is for {names}, not for {_lacking(own, offered)}"
+    if requirements.platforms and not any(_runs(own, each) for each in requirements.platforms):
+        return "unsupported platform"
+    return ""
+
+
+def _runs(own: Platform, wanted: ImagePlatform) -> bool:
+    if wanted.os not in ("", own.os.lower()) or not can_run(own.architecture, wanted.architecture):
+        return False
+    if not wanted.variant:
+        return True
     cpu = ImagePlatform.of("linux", own.architecture, own.variant)
-    for system, desired, variant in requirements.platforms:
-        is_recent_enough = not variant or has_variant(cpu, ImagePlatform.of("linux", desired, variant))
-        if system in ("", own.os.lower()) and can_run(architecture, desired) and is_recent_enough:
-            return ""
-    return "unsupported platform"
+    return has_variant(cpu, ImagePlatform.of("linux", wanted.architecture, wanted.variant))
+
+
+def _lacking(own: Platform, offered: Platforms) -> ImagePlatform:
+    """Returns a node's platform for a reason, with its variant only if that is what the image lacks."""
+    if any(can_run(own.architecture, each.architecture) and each.variant for each in offered):
+        return ImagePlatform.of(own.os, own.architecture, own.variant)
+    return ImagePlatform.single(own.os, own.architecture)
 
 
 def _version(requirements: Requirements, info: NodeInfo) -> str:

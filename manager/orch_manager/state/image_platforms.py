@@ -1,0 +1,75 @@
+"""The platforms that a service's image offers. They are a fact of its pin, so learning them is not a change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_manager.state.objects import copy_spec
+from orch_manager.store.schema import copy_of
+from orch_model.images.platforms import ANY_PLATFORM, ImagePlatform
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_proto.types_pb2 import Platform
+
+#: The platforms of one image. Empty if they are unknown.
+Platforms = tuple[ImagePlatform, ...]
+_NAME_CHARACTERS = 32
+
+
+def from_report(reported: Iterable[Platform]) -> Platforms:
+    """Returns the platforms that a node has reported in one order, and within limits."""
+    cut = slice(_NAME_CHARACTERS)
+    distinct = {ImagePlatform(each.os[cut], each.architecture[cut], each.variant[cut]) for each in reported}
+    if len(distinct) > defaults.IMAGE_PLATFORMS:
+        return (ANY_PLATFORM,)
+    return tuple(sorted(distinct, key=str))
+
+
+def of_architecture(architecture: str) -> Platforms:
+    """Returns the platforms of a single image in a node's store."""
+    return (ImagePlatform.single("linux", architecture[:_NAME_CHARACTERS]),) if architecture else ()
+
+
+def platforms_of(task: TaskSpec) -> Platforms:
+    """Returns the platforms of a task's image. 0.1.0 recorded only the architecture of an image pinned by ID."""
+    recorded = tuple(ImagePlatform(each.os, each.architecture, each.variant) for each in task.image_platforms)
+    return recorded or of_architecture(task.placement.image_architecture)
+
+
+def set_platforms(task: TaskSpec, platforms: Platforms) -> None:
+    """Records the platforms of a task's image."""
+    task.ClearField("image_platforms")
+    for each in platforms:
+        task.image_platforms.add(os=each.os, architecture=each.architecture, variant=each.variant)
+    if task.placement.image_architecture:  # Clearing it would otherwise add an empty placement.
+        task.placement.image_architecture = ""
+
+
+def is_same_image(one: str, other: str) -> bool:
+    """Returns whether two pins have the same digest. Clients differ in how they spell the repository."""
+    return bool(one) and one.rpartition("@")[2] == other.rpartition("@")[2]
+
+
+def with_old_form(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
+    """Keeps the architecture that 0.1.0 has recorded while the image stays, because it is part of the placement."""
+    architecture = stored.task.placement.image_architecture
+    if architecture and is_same_image(spec.task.container.image_digest, stored.task.container.image_digest):
+        spec = copy_spec(spec)
+        spec.task.ClearField("image_platforms")
+        spec.task.placement.image_architecture = architecture
+    return spec
+
+
+def with_platforms_of(service: Service, task: TaskSpec) -> Service:
+    """Returns a service as if it had always known the platforms in a new spec. Returns itself if it learns nothing."""
+
+    def lacks_them(stored: TaskSpec) -> bool:
+        return is_same_image(stored.container.image_digest, task.container.image_digest) and not platforms_of(stored)
+
+    if not task.image_platforms or not lacks_them(service.spec.task):
+        return service
+    informed = copy_of(service)
+    for stored in filter(lacks_them, (informed.spec.task, informed.previous.spec.task)):
+        stored.image_platforms.extend(task.image_platforms)
+    return informed
