@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Final
 
 from orch_model.access.certificate_roles import CertificateRole
+from orch_model.service_names import parse_task_name
 
 #: The metadata key under which a forwarding manager names the original caller.
 FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
@@ -125,7 +126,8 @@ ANONYMOUS: Final = Caller(CallerKind.ANONYMOUS)
 
 def share_of(user: str) -> str:
     """Returns the name that a user's limits are counted under. The tasks of a service count as one client."""
-    return user.partition(".")[0] if user.startswith("task:") else user
+    task = parse_task_name(user.removeprefix("task:")) if user.startswith("task:") else None
+    return f"task:{task.service}" if task else user
 
 
 def act_as(

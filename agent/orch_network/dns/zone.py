@@ -196,6 +196,11 @@ class Zone:
             by_service.setdefault(task.service_id, []).append(task.endpoint)
         return starting | healthy
 
+    def has_exactly(self, name: str, scope: str) -> bool:
+        """Returns whether a name belongs to a scope as it is, and not as ``NAME.NETWORK``."""
+        found = self._find(self._owners, name, scope)
+        return found.key == name and bool(found.services)
+
     def belongs_to(self, name: str, scope: str) -> bool:
         """Returns whether a name belongs to a scope. This includes any ``SLOT.NAME`` of its services, even if empty."""
         if self._find(self._owners, name, scope).services:
@@ -316,11 +321,18 @@ def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
     return _GUESTS
 
 
+def _closest(zones: Sequence[Zone], name: str, scope: str) -> Sequence[Zone]:
+    """Returns the zones that answer. A service named ``db.back`` comes before ``db`` on the network ``back``."""
+    if len(zones) < 2 or "." not in name:
+        return zones
+    return [zone for zone in zones if zone.has_exactly(name, scope)] or zones
+
+
 def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:
     """Resolves a name in ``zones`` on behalf of a task in the given stack. Returns None if the name is unknown."""
     matches: Addresses | None = None
     scope = _scope(zones, name, stack_id)
-    for zone in zones:
+    for zone in _closest(zones, name, scope):
         addresses = zone.lookup(name, scope)
         if addresses is not None:
             matches = addresses if matches is None else _merge((matches, addresses))
@@ -329,8 +341,9 @@ def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | 
 
 def srv_targets(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
     """Returns the SRV targets that a task in ``zones`` can see, or None if the service is unknown."""
-    scope = _scope(zones, name.split(".", 2)[-1], stack_id)
-    answers = [zone.srv_targets(name, scope) for zone in zones]
+    service_name = name.split(".", 2)[-1]
+    scope = _scope(zones, service_name, stack_id)
+    answers = [zone.srv_targets(name, scope) for zone in _closest(zones, service_name, scope)]
     matches = [targets for targets in answers if targets is not None]
     return tuple(target for entry in matches for target in entry) if matches else None
 

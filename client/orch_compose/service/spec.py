@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from orch_compose.project import Project
@@ -24,8 +23,8 @@ from orch_model.builds.spec import Build
 from orch_model.images.references import image_reference_problem
 from orch_model.ingress.rules import mismatches
 from orch_model.labels import IMAGE_LABEL
+from orch_model.service_names import service_name_problem
 from orch_model.x_orch_settings import SETTINGS
-from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
@@ -37,7 +36,6 @@ from orch_proto.types_pb2 import (
     RestartPolicy,
 )
 
-_SERVICE_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_-]*[A-Za-z0-9])?")
 _CONDITIONS: Final = {
     "service_started": DEPENDENCY_CONDITION_STARTED,
     "service_healthy": DEPENDENCY_CONDITION_HEALTHY,
@@ -113,20 +111,8 @@ def _report(view: MappingView, violation: Violation) -> None:
 
 
 def _check_key(key: str, view: MappingView, project: Project) -> None:
-    full = f"{project.stack}_{key}"
-    if not _SERVICE_KEY.fullmatch(full):
-        view.error(
-            "",
-            f"{key!r} is not a valid service name",
-            "as in Swarm, a name has letters, digits, - and _, and ends with a letter or digit",
-            "rename it, and keep the old name in networks.<network>.aliases",
-        )
-    elif len(full) > defaults.SERVICE_NAME_LENGTH:
-        view.error(
-            "",
-            f"the name {full!r} is too long",
-            f"at most {defaults.SERVICE_NAME_LENGTH} characters, including the stack name",
-        )
+    if problem := service_name_problem(f"{project.stack}_{key}", project.stack):
+        view.error("", f"{key!r} is not a valid service name", *problem)
 
 
 # ---- image and build ---------------------------------------------------------------------------------

@@ -114,12 +114,16 @@ def likely_dependencies(service: Service, members: Sequence[Service], stack: str
     """
     yield from (each.service for each in service.spec.depends_on)
     container = service.spec.task.container
-    words = set(re.findall(r"[\w-]+", " ".join([*container.env, *container.entrypoint, *container.args])))
+    text = " ".join([*container.env, *container.entrypoint, *container.args])
+    # A name may have dots, and may be part of a longer one, as in `tasks.db.main`. So every separator becomes a dot.
+    dotted = re.sub(r"[^\w-]", ".", f" {text} ")
     pod = partner_of(service.spec.task) or service.spec.annotations.name
     for member in members:
         name, task = member.spec.annotations.name, member.spec.task
         has_data = any(mount.type == types.MOUNT_TYPE_VOLUME for mount in task.container.mounts)
-        if has_data or words & {name, name.removeprefix(f"{stack}_")} or pod in (name, partner_of(task)):
+        short = name.removeprefix(f"{stack}_")
+        is_named = f".{name}." in dotted or f".{short}." in dotted
+        if has_data or is_named or pod in (name, partner_of(task)):
             yield name
 
 

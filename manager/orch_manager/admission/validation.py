@@ -22,10 +22,12 @@ from orch_model.backups.policies import is_record_name, policy_problems
 from orch_model.generic_resources import reservation_problems
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, STACK_NAME, spec_size_problems, stack_size_problems
 from orch_model.network.host_routes import Subnet
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.nodes import NODE_ATTRIBUTES
+from orch_model.service_names import service_name_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.cron import schedule_problems
@@ -61,7 +63,6 @@ Problems = Iterator[str]
 #: Callers stop after this many problems. A hostile spec can have millions, and finding them would stall the leader.
 MAX_PROBLEMS: Final = 50
 
-_SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
 _OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
 _CONTAINER_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]*")
 _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
@@ -77,7 +78,7 @@ def stack(spec: StackSpec) -> Problems:
     yield from stack_size_problems(spec)
     kept = set(spec.kept_secrets)
     parts: tuple[tuple[str, Any, Any], ...] = (
-        ("service", spec.services, service),
+        ("service", spec.services, lambda item: service(item, spec.name)),
         ("network", spec.networks, network),
         ("secret", spec.secrets, lambda item: secret(item, needs_content=item.annotations.name not in kept)),
         ("config", spec.configs, config),
@@ -109,8 +110,8 @@ def _duplicates(values: Iterable[_Value]) -> list[_Value]:
     return repeated
 
 
-def service(spec: ServiceSpec) -> Problems:
-    """Yields the problems with a service."""
+def service(spec: ServiceSpec, stack_name: str = "") -> Problems:
+    """Yields the problems with a service. Without `stack_name`, its label names its stack."""
     name = spec.annotations.name
     if spec.task.HasField("standalone"):
         if not _CONTAINER_NAME.fullmatch(name) or len(name) > defaults.CONTAINER_NAME_LENGTH:
@@ -118,11 +119,9 @@ def service(spec: ServiceSpec) -> Problems:
                 f"'{name}' is not a valid container name: use up to {defaults.CONTAINER_NAME_LENGTH} letters, digits, "
                 "dots, - and _, starting with a letter or digit"
             )
-    elif not _SERVICE_NAME.fullmatch(name) or len(name) > defaults.SERVICE_NAME_LENGTH:
-        yield (
-            f"'{name}' is not a valid service name: use up to {defaults.SERVICE_NAME_LENGTH} letters, digits, "
-            "- and _, starting and ending with a letter or digit"
-        )
+    elif problem := service_name_problem(name, stack_name or spec.annotations.labels.get(NAMESPACE_LABEL, "")):
+        why, advice = problem
+        yield f"'{name}' is not a valid service name, because {why}: {advice}"
     mode = spec.mode.WhichOneof("mode") or "replicated"
     if mode in JOB_MODES and spec.HasField("update"):
         yield "a job cannot have an update_config, because every update starts a new run: remove it"

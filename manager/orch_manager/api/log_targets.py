@@ -11,14 +11,14 @@ from orch_manager.state.owners import all_teams
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import team_identity
-from orch_model.name_resolution import may_be_id
+from orch_model.name_resolution import SHORTEST_PREFIX, may_be_id
+from orch_model.service_names import TaskName, parse_task_name, splits
 from orch_model.services.modes import is_standalone, slot_of
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogSelector
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound
-from orch_support.text import is_decimal
 
 
 class LogTargets:
@@ -106,21 +106,27 @@ class LogTargets:
         guesses = [LogSelector(service_name=target, owner=self._owner)]
         if may_be_id(target):
             guesses.append(LogSelector(id_prefix=target, owner=self._owner))
-        name, _, slot = target.partition(".")
-        head, _, id_prefix = slot.rpartition(".")
-        if head and may_be_id(id_prefix):
-            slot = head
-        else:
-            id_prefix = ""
-        if not name or not slot:
-            return guesses
-        if not is_decimal(slot):
-            with suppress(NotFound):
-                slot = resolve(self._reader, Node, slot).id
-        try:
-            return guesses + self._of_service(resolve(self._reader, Service, name).id, name, slot, id_prefix)
-        except NotFound:
-            return [*guesses, LogSelector(service_name=name, slot=slot, id_prefix=id_prefix, owner=self._owner)]
+        # The IDs of nodes and tasks look alike, so `web.node-1.ID` may also be a global task of `web.node-1`.
+        readings = dict.fromkeys((parse_task_name(target), self._global_task(target)))
+        for name, slot, id_prefix in filter(None, readings):
+            try:
+                guesses += self._of_service(resolve(self._reader, Service, name).id, name, slot, id_prefix)
+            except NotFound:
+                guesses.append(LogSelector(service_name=name, slot=slot, id_prefix=id_prefix, owner=self._owner))
+        return guesses
+
+    def _global_task(self, target: str) -> TaskName | None:
+        """Reads ``SERVICE.NODE`` or ``SERVICE.NODE.ID``, with the host name or a short ID of a node."""
+        for name, rest in splits(target):
+            head, _, last = rest.rpartition(".")
+            readings = [(rest, ""), (head, last)] if may_be_id(last) else [(rest, "")]
+            for reference, id_prefix in readings:
+                with suppress(NotFound, InvalidArgument):
+                    node = resolve(self._reader, Node, reference)
+                    # The end of a service's name, as in `web.a`, may happen to start a node's ID.
+                    if len(reference) >= SHORTEST_PREFIX or not node.id.startswith(reference):
+                        return TaskName(name, node.id, id_prefix)
+        return None
 
     def _add_unknown(self, selectors: list[LogSelector], error: NotFound) -> None:
         start = len(self.selectors)

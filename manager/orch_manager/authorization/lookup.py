@@ -14,7 +14,8 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import starts_with_team
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
-from orch_model.services.modes import is_standalone, slot_of
+from orch_model.service_names import splits
+from orch_model.services.modes import is_global, is_standalone, slot_of
 from orch_model.templates.placeholders import docker_id, short_id, task_name
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_proto.types_pb2 import ObjectKind
@@ -94,6 +95,9 @@ def _one(reader: StoreReader, kind: Kind, reference: str, label: str = "") -> St
     if not found:
         is_hidden = current_call().caller.team and search(lambda _item: True)
         raise _not_found(kind, reference, Denial.SCOPE if is_hidden else None, label)
+    if kind is Service and "." in reference:
+        # A node's host name can give a global task the name of a service, such as `db.backup`.
+        found = [item for item in found if isinstance(item, Service) and not is_standalone(item)] or found
     if len(found) > 1:
         names = sorted(f"{label_of(type(item))} {name_of(item)} ({short_id(item.id)})" for item in found)
         shown = ", ".join(names[:_NAMED_MATCHES]) + (", ..." if len(names) > _NAMED_MATCHES else "")
@@ -117,16 +121,17 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
     exact = reader.get(Service, reference) or reader.get(Task, reference)
     if exact is not None and may_see(exact):
         return [exact]
-    head, dot, _ = reference.partition(".")
-    services = [each for name in {head, reference} for each in reader.find(Service, name=name) if may_see(each)]
-    # `bank_db.2` means a task of the service bank_db even while there is none, never one with that short name.
-    short_names = {} if head in map(name_of, services) else _by_short_name(reader, head, may_see)
+    # The name of a service may have dots, so any of them may be the one before a slot.
+    heads = [*(head for head, _ in splits(reference)), reference]
+    services = [each for head in heads for each in reader.find(Service, name=head) if may_see(each)]
+    with_short_name = _by_short_name(reader, [head for head in heads if not _is_taken(head, services)], may_see)
+    short_names = {service.id: name for name, service in with_short_name}
     # A container that is named `db.2` must not take the place of the task with that short name.
-    is_contested = bool(dot) and reference in map(name_of, services)
-    services += short_names.values()
+    is_contested = reference in map(name_of, services)
+    services += [service for _, service in with_short_name]
     items: dict[str, Service | Task] = {service.id: service for service in services}
     may_mean_id = may_be_id(reference) or short_names or not services
-    if dot:
+    if "." in reference:
         for service in services:
             items.update((task.id, task) for task in reader.find(Task, service_id=service.id))
     elif may_mean_id and len(reference) >= SHORTEST_PREFIX:
@@ -134,7 +139,7 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
 
     def names_of(item: Service | Task) -> Names:
         if isinstance(item, Service):
-            return Names(_ids_of(item), (name_of(item),), (head,) if item.id in short_names else ())
+            return Names(_ids_of(item), (name_of(item),), (short_names[item.id],) if item.id in short_names else ())
         if is_standalone(item):
             return Names((item.id,))
         node = None if item.slot else reader.get(Node, item.node_id)
@@ -142,7 +147,7 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
         if node is not None:  # a global task's slot is its node's ID, for which the host name may stand
             slots.append(node.description.hostname)
         full = (task_name(item), *(f"{item.service_name}.{slot}" for slot in slots))
-        short = tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names)
+        short = tuple(f"{short_names[item.service_id]}.{slot}" for slot in slots if item.service_id in short_names)
         return Names(_ids_of(item), full + short if is_contested else full, short)
 
     found = best_matches(reference, items.values(), names_of, shortest_prefix=SHORTEST_PREFIX)
@@ -166,15 +171,27 @@ def _ids_of(item: Service | Task) -> tuple[str, ...]:
     return (item.id, docker_id(item.id)) if owns_container else (item.id,)
 
 
-def _by_short_name(reader: StoreReader, name: str, may_see: _Filter) -> dict[str, Service]:
-    suffix = f"_{name}"
-    found = {}
+def _is_taken(name: str, services: Sequence[Service]) -> bool:
+    """Returns whether a name cannot be a short one, because it is the full name of a service or of a global task.
+
+    That holds even while there is no such task, so neither `bank_db.2` nor `bank_log.node-1` leads to another stack.
+    """
+    is_service = name in map(name_of, services)
+    return is_service or any(is_global(each) and name.startswith(f"{name_of(each)}.") for each in services)
+
+
+def _by_short_name(reader: StoreReader, names: Sequence[str], may_see: _Filter) -> list[tuple[str, Service]]:
+    """Returns the services that have one of these names in their stack, each after that name."""
+    if not names:
+        return []
+    suffixes = tuple(f"_{name}" for name in names)
+    found = []
     for service in reader.all(Service):
         annotations = service.spec.annotations
-        if annotations.name.endswith(suffix):
-            stack = annotations.name.removesuffix(suffix)
-            if annotations.labels.get(NAMESPACE_LABEL) == stack and may_see(service):
-                found[service.id] = service
+        if annotations.name.endswith(suffixes):
+            short = annotations.name.removeprefix(f"{annotations.labels.get(NAMESPACE_LABEL, '')}_")
+            if short != annotations.name and short in names and may_see(service):
+                found.append((short, service))
     return found
 
 

@@ -6,13 +6,14 @@ from contextvars import copy_context
 
 import pytest
 
+from orch_manager.api.log_targets import LogTargets
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.state.queries import predicate
 from orch_manager.store.tables import State
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.templates.placeholders import docker_id
-from orch_proto.control_pb2 import Filter
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.control_pb2 import Filter, LogsRequest
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import Denial, InvalidArgument, NotFound
@@ -136,3 +137,55 @@ def test_a_container_does_not_shadow_a_task(state: State, name: str) -> None:
     with pytest.raises(InvalidArgument, match="ambiguous"):
         found(state, name)
     assert found(state, "db.example") == ["db.example-1"]
+
+
+def test_a_service_may_have_dots_in_its_name(state: State) -> None:
+    """Its names and those of its tasks work in full and short, also beside a service that is named like their start."""
+    for stack, name in (("shop", "web"), ("shop", "web.api"), ("shop", "web.api.v2"), ("", "web")):
+        put(state, stack, name, 2 if stack else 1)
+    for name in ("web.api", "web.api.v2"):
+        assert found(state, name) == found(state, f"shop_{name}") == [f"shop_{name}-1", f"shop_{name}-2"]
+        assert found(state, f"{name}.2") == found(state, f"shop_{name}.2") == [f"shop_{name}-2"]
+        assert found(state, f"shop_{name}.1.shop_{name}-1") == [f"shop_{name}-1"]
+    for target in ("web.api.3", "api", "web.ap", ".1"):
+        with pytest.raises(NotFound):
+            found(state, target)
+
+
+def test_a_service_does_not_take_the_place_of_a_global_task(state: State) -> None:
+    """A node's host name can make their names equal. A command that needs a service still finds it."""
+    state.put(Node(id="n" * 25, description={"hostname": "eu.example"}))
+    watcher = Service(id="watcher", spec={"annotations": {"name": "bank_log"}, "mode": {"global": {}}})
+    state.put(watcher)
+    put(state, "evil", "bank_log.eu.example")
+    with pytest.raises(NotFound):
+        found(state, "bank_log.eu.example")
+    state.put(Task(id="global", service_id=watcher.id, service_name="bank_log", node_id="n" * 25))
+    assert found(state, "bank_log.eu.example") == ["global"]
+    put(state, "bank", "log.eu.example")
+    with pytest.raises(InvalidArgument, match="ambiguous"):
+        found(state, "bank_log.eu.example")
+    assert resolve(state, Service, "bank_log.eu.example").id == "id-bank_log.eu.example"
+    assert found(state, f"bank_log.{'n' * 25}") == ["global"]
+
+
+@pytest.mark.parametrize(
+    ("target", "reading"),
+    [
+        ("shop_web.api", None),
+        ("shop_web.n", None),
+        (".1", None),
+        ("shop_web.api.2", ("shop_web.api", "2", "")),
+        (f"shop_web.api.2.{TASK_ID}", ("shop_web.api", "2", TASK_ID)),
+        (f"shop_web.api.{'m' * 25}", ("shop_web.api", "m" * 25, "")),
+        ("shop_web.api.eu.example", ("shop_web.api", "n" * 25, "")),
+        (f"shop_web.api.eu.example.{TASK_ID}", ("shop_web.api", "n" * 25, TASK_ID)),
+    ],
+)
+def test_the_logs_of_a_removed_service_with_dots(target: str, reading: tuple[str, str, str] | None) -> None:
+    """The nodes are asked for a service with the whole name, and for a task only if it reads as one."""
+    state = State()
+    state.put(Node(id="n" * 25, description={"hostname": "eu.example"}))
+    selectors = LogTargets(state, LogsRequest(targets=[target])).selectors
+    asked = [(each.service_name, each.slot, each.id_prefix) for each in selectors if not each.stack]
+    assert (asked[0], asked[-1]) == ((target, "", ""), reading or (target, "", ""))

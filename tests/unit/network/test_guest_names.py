@@ -66,3 +66,21 @@ def test_a_full_name_yields_to_the_same_name_on_any_network() -> None:
 def test_a_guest_never_answers_for_a_public_host_name(guest: str, name: str) -> None:
     """Neither the service's name nor the network's name can be combined into one."""
     assert resolve(name, "proxy", network("app", service(guest, "", GUEST, guest=True))) is None
+
+
+@pytest.mark.parametrize("name", ["example.com", "tasks.example.com", "1.example.com", "shop_example.com"])
+def test_a_guest_with_dots_in_its_name_answers_only_its_own_stack(name: str) -> None:
+    """Other stacks keep looking for such names outside."""
+    public = network("public", service("shop_example.com", "shop", GUEST, "example.com", guest=True))
+    assert resolve(name, "shop", public) == resolve(f"{name}.public", "shop", public) == [GUEST]
+    assert resolve(name, "proxy", public) is resolve(name, "", public) is None
+    assert resolve("www.example.com", "shop", public) is None
+
+
+def test_a_name_with_a_dot_comes_before_a_name_on_a_network() -> None:
+    """That holds across all networks of a task."""
+    front = network("front", service("shop_db.back", "shop", GUEST, "db.back"))
+    back = network("back", service("shop_db", "shop", MEMBER, "db"))
+    assert resolve("db.back", "shop", back) == resolve("db", "shop", front, back) == [MEMBER]
+    assert resolve("db.back", "shop", front, back) == resolve("1.db.back", "shop", back, front) == [GUEST]
+    assert len(zone.srv_targets([front, back], "_80._tcp.db.back", "shop") or ()) == 1
