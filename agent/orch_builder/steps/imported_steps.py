@@ -10,7 +10,7 @@ import os
 import threading
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import BinaryIO
 
@@ -132,12 +132,14 @@ class ImportedSteps:
         try:
             with watchdog.run(download) as file:
                 file.seek(0)
-                layer = self._store.layers.unpack(
+                self._store.layers.unpack(
                     file,
                     diff_id=step.diff_id,
                     chain_id=step.chain_id,
                     parents=state.chain_ids,
                     limits=DEFAULT_UNPACK_LIMITS,
+                    # Writing the cache again then needs no compression.
+                    gzip=(blob.digest, blob.size_bytes) if blob.media_type == LAYER_TYPE else ("", 0),
                 )
         except PullStopped:
             raise
@@ -146,8 +148,6 @@ class ImportedSteps:
                 source.client = None  # Otherwise every step would wait.
             self._log.emit_warning(f"cannot use a layer of the cache {source.name}, so its step runs: {error}")
             return False
-        if blob.media_type == LAYER_TYPE:  # Writing the cache again then needs no compression.
-            self._store.layers.update(replace(layer, gzip_digest=blob.digest, gzip_bytes=blob.size_bytes))
         return True
 
 

@@ -47,7 +47,7 @@ class Layer:
     origin_bytes: int = 0
     #: The media type of that blob.
     origin_type: str = ""
-    #: The digest and size of the blob that a push compressed it into; empty if there was none.
+    #: The digest and size of its blob from a push or a shared cache; empty if there was none.
     gzip_digest: str = ""
     gzip_bytes: int = 0
 
@@ -118,11 +118,13 @@ class LayerStore:
         limits: UnpackLimits,
         parents: Sequence[str] = (),
         origin: tuple[str, int, str] = ("", 0, ""),
+        gzip: tuple[str, int] = ("", 0),
     ) -> Layer:
         """Unpacks, verifies and stores a layer archive, which may be compressed.
 
         Nothing is stored on failure. `parents` are the chain IDs of the stored layers below it, lowest first. `origin`
-        holds the three origin fields of `Layer`.
+        and `gzip` hold those fields of `Layer`. A layer that is already stored keeps its own, because `source` is
+        then not verified.
 
         Raises:
             DigestMismatch: the archive does not match `diff_id`.
@@ -152,7 +154,7 @@ class LayerStore:
                     f"the archive's layer {diff_id} actually has the digest {hashing.digest()}; copy or "
                     "create the archive again"
                 )
-            return self._commit(stage, Layer(chain_id, diff_id, unpacked.entries, unpacked.size_bytes, *origin))
+            return self._commit(stage, Layer(chain_id, diff_id, unpacked.entries, unpacked.size_bytes, *origin, *gzip))
         finally:
             files.remove_tree(stage)
 

@@ -47,6 +47,7 @@ class Node:
         self.context.mkdir(parents=True)
         for name, text in {"Dockerfile": DOCKERFILE, "a": "A", "b": "B"}.items():
             (self.context / name).write_text(text)
+            os.utime(self.context / name, (1, 1))
         self.store = ImageStore(directory / "images", durable=False, scope=ImageScope(team))
         self.events: list[BuildEvent] = []
 
@@ -257,6 +258,24 @@ def test_a_team_reads_a_cache_but_cannot_poison_others(copy: CacheCopy, tmp_path
     for team in ("", "blue", "red"):
         red.store = ImageStore(red.store.root, durable=False, scope=ImageScope(team))
         red.build()  # which checks the file
+
+
+def test_a_download_cannot_describe_a_layer_that_another_build_has_stored(copy: CacheCopy, tmp_path: Path) -> None:
+    """Such a blob is never unpacked, so a later push must not take it for the layer."""
+    red, admin = Node(tmp_path / "red", "red"), Node(tmp_path / "admin")
+    admin.store = ImageStore(red.store.root, durable=False)
+    copy.replace_with({**copy.stages[1], "layers": copy.stages[1]["layers"][::-1]})
+    serve = copy.serve
+
+    def build_meanwhile(handler: Any) -> None:
+        if handler.path.endswith(tuple(copy.layers)):
+            admin.build()
+        serve(handler)
+
+    copy.serve = build_meanwhile  # type: ignore[method-assign]
+    red.build(copy.name)
+    assert red.cached == 2
+    assert not any(layer and layer.gzip_digest for layer in map(red.store.layers.get, red.store.layers.chain_ids(10)))
 
 
 def test_a_stalled_cache_is_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
