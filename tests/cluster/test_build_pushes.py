@@ -78,3 +78,11 @@ def test_a_team_pushes_nothing(playground: Playground, host: str, tmp_path: Path
     assert f"WARNING: cannot write the cache {new}" in output
     assert "no such image" in playground.orch("pull", new, ok=False).stderr
     assert not [record for record in records(playground, f"action=push {new}") if record["decision"] != "denied"]
+
+
+def test_a_worker_builds_without_writing_the_cache(trio: Playground, tmp_path: Path) -> None:
+    """Its own socket has no audit log, so nothing is pushed from there."""
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /\n")
+    name = "localhost:1/cache:1"
+    assert f"cannot write the cache {name}" in trio.orch("build", "--cache-to", name, str(tmp_path), node=2).stderr
+    assert "on a manager" in trio.orch("build", "--push", "-t", name, str(tmp_path), node=2, ok=False).stderr

@@ -11,7 +11,7 @@ from orch_builder.inputs.request import BuildRequest
 from orch_builder.steps.imported_steps import FindLogin
 from orch_builder.steps.progress import StepLog, StepProgress
 from orch_builder.steps.state import StageState, steps_from_history
-from orch_images import manifests, reference
+from orch_images import manifests
 from orch_images.errors import ImageError, NotPermitted
 from orch_images.host_platform import parse_platform
 from orch_images.manifests import Descriptor
@@ -19,7 +19,7 @@ from orch_images.model import ConfigDocument, ImageInfo, write_config
 from orch_images.registry.push import Pusher, push_target
 from orch_images.store import ImageStore
 
-_NOT_PERMITTED = "only administrators may push, with orch build or docker build"
+_NOT_PERMITTED = "only administrators may push; ask an admin, or if you are one, build through a manager"
 
 
 class Publisher:
@@ -42,7 +42,9 @@ class Publisher:
         self._request = request
         self._permitted = permitted
         self._find_login = find_login
-        self._targets = {name: self._target(name) for name in request.push}
+        if denied := [name for name in request.push if name not in permitted]:
+            raise NotPermitted(f"cannot push {denied[0]}: {_NOT_PERMITTED}")
+        self._targets = {name: push_target(name) for name in request.push}
         #: What each name is to list: the manifests of the earlier runs, and then those of this one.
         self._manifests = {name: _descriptors(entries) for name, entries in request.earlier.items()}
         self._digest = ""
@@ -80,11 +82,6 @@ class Publisher:
                 log.emit_warning(f"cannot write the cache {name}: {error}")
             step.done()
 
-    def _target(self, name: str) -> reference.Reference:
-        if name not in self._permitted:
-            raise NotPermitted(f"cannot push {name}: {_NOT_PERMITTED}; ask an admin")
-        return push_target(name)
-
     def _push_image(self, image: ImageInfo, step: StepProgress) -> None:
         """Uploads everything to every repository first, so that no name changes if an upload fails."""
         config_raw = self._store.config_raw(image)
@@ -109,7 +106,9 @@ class Publisher:
                 self._store.announce("push", image, target)
 
     def _write_cache(self, name: str, stages: Sequence[StageState], progress: Callable[[str], None]) -> None:
-        target = self._target(name)
+        if name not in self._permitted:
+            raise NotPermitted(_NOT_PERMITTED)
+        target = push_target(name)
         if target in self._targets.values():
             raise NotPermitted("it would replace the image with that name; give the cache its own tag")
         watchdog = Watchdog()

@@ -46,7 +46,12 @@ async def build_locally(
     Raises:
         OrchError: as in `Images.build`.
     """
-    builder = None if build.writes_to_registry else connect_builder(host)
+    target = find_target(host)
+    # A worker cannot write a cache, but that must not fail its build.
+    has_manager = isinstance(target, str) and await asyncio.to_thread(os.path.exists, target)
+    if build.push or (build.cache_to and has_manager):
+        return None
+    builder = connect_builder(host)
     if builder is None:
         return None
     with builder:
