@@ -94,6 +94,7 @@ pytest_arguments=(--hypothesis-profile thorough "${@:2}")
 deploy/prepare-host.sh --tests
 if [[ " ${parts[*]} " = *" gateway "* ]]; then clients=--long; else clients=--promise; fi
 tests/gateway/install-clients.sh "$clients"
+[ "$clients" != --long ] || tests/install-dockerd.sh >/dev/null # for its old buildx
 use_venv
 
 for part in "${parts[@]}"; do run_part "$part"; done

@@ -12,6 +12,7 @@ Changing a copied file therefore reruns only that COPY and the steps after it. I
 configuration are not cached. The cache index is in `orch_images.step_cache`.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -42,6 +43,7 @@ from orch_model.builds.dockerfile import mount_specs, stages
 from orch_model.builds.dockerfile.parser import Dockerfile, parse
 from orch_model.builds.events import Progress
 
+_DOCKERS_SYNTAX = re.compile(r"(?:^|/)docker/dockerfile(?:-upstream)?(?:[:@]|$)")
 _NOT_LITERAL = frozenset("$\"'\\")
 
 
@@ -139,6 +141,8 @@ class Builder:
         _check_values(plan.dockerfile, needed)
         classic_steps = sum(1 + len(stage.instructions) for stage in needed) if classic else 0
         log = StepLog(progress, classic_steps)
+        if plan.dockerfile.syntax and not _DOCKERS_SYNTAX.search(plan.dockerfile.syntax):
+            log.emit_warning(f"syntax={plan.dockerfile.syntax} has no effect; orch reads a standard Dockerfile")
         for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
             log.emit_warning(f"the build argument {name} is not declared by any ARG")
         opening = secret_files.open_secrets(secrets, self._secrets_dir)

@@ -40,6 +40,7 @@ class Upstreams:
         self.logged_denials = RateLimit(
             defaults.AUDIT_DENIALS * 1000 / defaults.AUDIT_WINDOW_MS, defaults.AUDIT_DENIALS
         )
+        self.run_dir = run_dir
         self.sockets = LocalSockets(run_dir)
         #: Whether the latest request about this node found no leader.
         self.is_leaderless = False
@@ -51,6 +52,8 @@ class Backend:
     def __init__(self, upstreams: Upstreams, principal: Principal) -> None:
         self._upstreams = upstreams
         self.principal = principal
+        #: The node's directory for sockets.
+        self.run_dir = upstreams.run_dir
         self._bypasses_manager = False
         #: Whether the request has changed something, so that repeating it may not be safe.
         self.has_written = False

@@ -41,10 +41,10 @@ class _Declaration(NamedTuple):
 
 
 def current() -> FileDescriptorSet:
-    """Returns the descriptors of this version. etcd's API is not orch's to promise."""
+    """Returns the descriptors of this version. The APIs of etcd and BuildKit are not orch's to promise."""
     descriptors = FileDescriptorSet()
     for source in sorted(Path(orch_proto.__file__).parent.glob("*.proto")):
-        if source.stem != "etcd":
+        if source.stem not in ("etcd", "buildkit"):
             importlib.import_module(f"orch_proto.{source.stem}_pb2").DESCRIPTOR.CopyToProto(descriptors.file.add())
     return descriptors
 

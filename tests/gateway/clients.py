@@ -52,7 +52,9 @@ class DockerCli:
             link.unlink(missing_ok=True)
             link.symlink_to(installed_client("compose", link.name))
 
-    def __call__(self, *words: str, ok: bool = True, stdin: str = "", env: dict[str, str] | None = None) -> Result:
+    def __call__(
+        self, *words: str, ok: bool = True, stdin: str = "", env: dict[str, str] | None = None, cwd: Path | None = None
+    ) -> Result:
         """Runs a command, which must succeed unless ``ok`` is False."""
         process = subprocess.run(
             [self.program, *words],
@@ -61,6 +63,7 @@ class DockerCli:
             timeout=COMMAND_TIMEOUT_S,
             check=False,
             input=stdin,
+            cwd=cwd,
             env=self.env | (env or {}),
         )
         result = Result(process.returncode, process.stdout, process.stderr)

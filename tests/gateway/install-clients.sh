@@ -21,6 +21,17 @@ prefix=/var/cache/orch-tests/compose
 if [ ! -x "$prefix/bin/docker-compose" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge docker-compose=5 docker-buildx
 fi
+# This buildx calls itself v0.0.0, and Compose refuses to build with a version that old. A wrapper gives the real one.
+if [ -x "$prefix/bin/docker-buildx" ] && "$prefix/bin/docker-buildx" docker-cli-plugin-metadata | grep -q v0.0.0; then
+  version=$(basename "$prefix"/conda-meta/docker-buildx-*.json | cut -d- -f3)
+  mv "$prefix/bin/docker-buildx" "$prefix/bin/buildx"
+  cat >"$prefix/bin/docker-buildx" <<END
+#!/bin/sh
+[ "\$1" = docker-cli-plugin-metadata ] || exec $prefix/bin/buildx "\$@"
+$prefix/bin/buildx "\$@" | sed 's/v0[.]0[.]0[^"]*/v$version/'
+END
+  chmod +x "$prefix/bin/docker-buildx"
+fi
 
 prefix=/var/cache/orch-tests/restic-0
 if [ ! -x "$prefix/bin/restic" ] && command -v micromamba >/dev/null; then

@@ -21,7 +21,7 @@ from aiohttp import test_utils, web
 
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, wait_for
-from gateway.clients import ApiClient, DockerCli, installed_client
+from gateway.clients import ApiClient, DockerCli
 from orch import Principal, UserRole
 from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
@@ -198,32 +198,3 @@ def test_base_image_uses_the_clients_login(playground: Playground, api: ApiClien
         header = {"X-Registry-Config": base64.urlsafe_b64encode(config.encode()).decode()}
         assert "Successfully" in build(api, archive, header)
         assert api.request("DELETE", f"/images/{real.host}/base:1").status == 200
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("version", [28, 29])
-def test_buildx_says_what_to_set(playground: Playground, api: ApiClient, tmp_path: Path, version: int) -> None:
-    """No image, container or volume is left behind, and the advice works, for Compose too."""
-    docker = DockerCli(playground, version, plugins=("buildx", "compose"))
-    # Compose refuses a buildx that does not know its own version.
-    (plugin := Path(docker.env["DOCKER_CONFIG"], "cli-plugins", "docker-buildx")).unlink()
-    real = installed_client("compose", plugin.name)
-    plugin.write_text(
-        f'#!/bin/sh\ncase $1 in *metadata) {real} "$@" | sed s/v0.0.0/v0.30.0/;; *) exec {real} "$@"; esac'
-    )
-    plugin.chmod(0o755)
-    (tmp_path / "Dockerfile").write_text("FROM test:1\nLABEL a=b\n")
-    (tmp_path / "compose.yml").write_text("services: {web: {build: ., image: composed}}\n")
-    commands = [("build", "-t", "composed", str(tmp_path)), ("compose", "--project-directory", str(tmp_path), "build")]
-
-    def objects() -> list[object]:
-        return [api.get("/images/json"), api.get("/containers/json", all="1"), api.get("/volumes")]
-
-    before = objects()
-    for command in commands:
-        refused = docker(*command, ok=False)
-        assert "DOCKER_BUILDKIT=0" in refused.stdout + refused.stderr
-    assert objects() == before
-    for command in commands:
-        docker(*command, env=CLASSIC)
-        docker("rmi", "composed")

@@ -248,6 +248,16 @@ def test_compose_through_the_stub(server: Server) -> None:
     docker(*compose, "down", env=env)
 
 
+def test_buildx_through_the_stub(server: Server, tmp_path: Path) -> None:
+    """The build and the session with its files arrive on different logins."""
+    docker, env = DockerCli(server.playground, plugins=("buildx",)), server.env | {"DOCKER_HOST": "ssh://node"}
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nCOPY f /\n")
+    (tmp_path / "f").write_text("far")
+    docker("build", "-t", "remote:1", str(tmp_path), env=env)
+    assert docker("run", "--rm", "remote:1", "cat", "/f").stdout == "far"
+    docker("rmi", "remote:1")
+
+
 def test_interrupt_during_the_login(server: Server) -> None:
     """Ctrl-C at a prompt of ssh ends both programs, and completion never prompts."""
     terminal, side = pty.openpty()

@@ -20,14 +20,15 @@ from orch import (
     Unavailable,
 )
 from orch_docker.documents import InvalidDocumentError
-from orch_gateway.authentication import TASK_PREFIX
 from orch_gateway.backend import Backend, NoLeader, NoManager
 from orch_gateway.docker import events, system, unsupported
+from orch_gateway.docker.buildx import routes as buildx
+from orch_gateway.docker.buildx.clients import BUILDX_CLIENTS, BuildxClients
 from orch_gateway.docker.engine import builds, disk_usage, image_transfers, images, volumes
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
-from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.routing import ApiRequest, ApiRoute, require_role
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, stack_deploys, tasks
 from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS, LoggedTasks
@@ -53,6 +54,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *events.ROUTES,
     *cluster.ROUTES,
     *nodes.ROUTES,
+    *buildx.ROUTES,
     *unsupported.ROUTES,
     *_NODE_ROUTES,
 )
@@ -64,6 +66,7 @@ Authenticate = Callable[[web.Request], Backend]
 def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
     """Adds all endpoints to an application, with and without a version prefix."""
     app[MIRRORS] = Mirrors()
+    app[BUILDX_CLIENTS] = BuildxClients()
     app[LOGGED_TASKS] = LoggedTasks()
     app[stack_deploys.DEPLOYS] = WeakKeyDictionary()
     allow_tcp_upgrades()
@@ -117,17 +120,7 @@ def _as_orch_error(error: Exception, route: ApiRoute) -> OrchError:
 
 
 def _authorize(route: ApiRoute, request: ApiRequest) -> None:
-    principal = request.backend.principal
-    if not principal.role.includes(route.role):
-        advice = "ask an admin for a certificate with that role"
-        if principal.name.startswith(TASK_PREFIX):
-            advice = f"set x-orch.docker_api, or the container label orch.docker_api, to {route.role}"
-        raise PermissionDenied(
-            f"{route.method} {request.http.path} is denied",
-            f"it needs the role {route.role}, and {principal.name} has the role {principal.role}",
-            advice,
-            denial=Denial.ROLE,
-        )
+    require_role(request.backend.principal, route.role, f"{route.method} {request.http.path}")
     if route.managers_only:
         request.backend.require_manager()
 

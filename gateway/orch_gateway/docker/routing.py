@@ -10,8 +10,9 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, UserRole
+from orch import Denial, InvalidArgument, PermissionDenied, Principal, UserRole
 from orch_docker.documents import Document
+from orch_gateway.authentication import TASK_PREFIX
 from orch_gateway.backend import Backend
 from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.filters import Filters
@@ -80,6 +81,17 @@ class ApiRequest:
         except (ValueError, RecursionError) as error:
             raise InvalidArgument("invalid JSON in the request", str(error)) from error
         return Document(value)
+
+
+def require_role(principal: Principal, role: UserRole, action: str) -> None:
+    """Raises `PermissionDenied` unless a client has the role that an action needs."""
+    if principal.role.includes(role):
+        return
+    advice = "ask an admin for a certificate with that role"
+    if principal.name.startswith(TASK_PREFIX):
+        advice = f"set x-orch.docker_api, or the container label orch.docker_api, to {role}"
+    why = f"it needs the role {role}, and {principal.name} has the role {principal.role}"
+    raise PermissionDenied(f"{action} is denied", why, advice, denial=Denial.ROLE)
 
 
 Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]

@@ -163,7 +163,8 @@ async def hijack(
     reader.feed_data(http_protocol._message_tail)  # noqa: SLF001 -- input that arrived with the request
     writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
     is_upgrade = "Upgrade" in request.http.headers
-    status = "101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp" if is_upgrade else "200 OK"
+    upgrade = "h2c" if request.http.headers.get("Upgrade") == "h2c" else "tcp"
+    status = f"101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: {upgrade}" if is_upgrade else "200 OK"
     content_type = output_type(request, tty=tty)
     writer.write(f"HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nApi-Version: {API_VERSION}\r\n\r\n".encode())
     connection = HijackedConnection(reader, writer, tty=tty)

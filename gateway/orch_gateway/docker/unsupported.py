@@ -9,9 +9,6 @@ from aiohttp import web
 from orch import NotFound, Unimplemented, UserRole
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 
-NO_BUILDKIT: Final = (
-    "orch does not run BuildKit or buildx; set DOCKER_BUILDKIT=0 and use docker build or docker compose"
-)
 _NO_PLUGINS: Final = "orch has no plugins; the local volume driver can mount NFS, CIFS and block devices"
 
 
@@ -33,9 +30,7 @@ def _refusal(method: str, path: str, message: str) -> ApiRoute:
 
 
 ROUTES: Final = (
-    *(_refusal("POST", path, NO_BUILDKIT) for path in ("/build/cancel", "/session", "/grpc")),
-    # buildx looks for this container first. After a 404, it would pull BuildKit and run it with all privileges.
-    _refusal("GET", "/containers/buildx_buildkit_{id}/json", NO_BUILDKIT),
+    _refusal("POST", "/build/cancel", "orch cancels a build when its client disconnects"),
     _refusal("GET", "/images/search", "orch does not search registries; use the registry's web site"),
     _refusal(
         "GET", "/containers/{id}/attach/ws", "orch does not attach over WebSocket; use POST /containers/ID/attach"

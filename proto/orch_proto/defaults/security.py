@@ -196,3 +196,21 @@ GATEWAY_KEEPALIVE_MS: Final = _group.add("time between requests", 120_000, "ms",
 GATEWAY_BODY_BYTES: Final = _group.add("size of a JSON body", 2 * MIB, "bytes", "limit", "a config in Base64")
 GATEWAY_HEADER_BYTES: Final = _group.add("size of a URL or header", 32 * KIB, "bytes", "limit", "a build's logins")
 GATEWAY_CLIENT_BODIES: Final = _group.add("JSON bodies in transit per client", 8, "count", "limit", "others wait")
+BUILDX_CALLS: Final = _group.add(
+    "calls and sessions of buildx per client", 512, "count", "limit", "four for each image"
+)
+BUILDX_BUILDS: Final = _group.add("running builds of buildx per client", 8, "count", "limit", "others wait")
+BUILDX_CONTEXTS: Final = _group.add("named contexts in a build of buildx", 16, "count", "limit", "each is a transfer")
+BUILDX_MESSAGE_BYTES: Final = _group.add(
+    "size of a request of buildx", 128 * KIB, "bytes", "limit", "arguments and labels"
+)
+BUILDX_MEMORY_BYTES: Final = _group.add(
+    "memory for the requests and file lists of buildx per client", 128 * MIB, "bytes", "limit", "about 250,000 files"
+)
+BUILDX_EARLY_BYTES: Final = _group.add(
+    "file content that buildx sends out of order", 8 * MIB, "bytes", "limit", "per build"
+)
+BUILDX_QUEUED_EVENTS: Final = _group.add(
+    "progress that buildx has not read", 64, "count", "limit", "the build then waits"
+)
+BUILDX_SILENCE_MS: Final = _group.add("time for buildx to respond", 120_000, "ms", "limit", "the build then fails")

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from building import build_over
+from building import build_over, request_of
 from orch import BuildEvent, BuildEventKind, FailedPrecondition, InvalidArgument
 from orch._builds.listing import list_directory, read_ignore_rules
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.errors import BuildError
+from orch_builder.inputs.client_credentials import ClientCredentials
 from orch_builder.inputs.contexts import BuildContextStore, context_key
 from orch_builder.inputs.request import read_request
 from orch_images.errors import ImageError
@@ -299,6 +300,21 @@ def test_context_is_never_written_through_a_link(tmp_path: Path, change: str) ->
     with store.opened(key) as received, pytest.raises(ImageError, match="'d' is not a directory"):
         received.receive(received.compare(listing), lambda _: iter([b"x"]), "")
     assert (list(outside.iterdir()), outside.stat().st_mode) == ([outside / "old"], before.st_mode)
+
+
+def test_an_old_node_refuses_only_what_it_would_ignore() -> None:
+    """It never asks for a secret, so a build that has one needs the new version. No secret is in the request."""
+    assert request_of(Build("", inline="FROM scratch", labels={"a": "b"}))["version"] == 1
+    request = request_of(Build("", inline="FROM scratch", secrets={"unused": b"x"}))
+    assert (request["version"], "unused" in json.dumps(request)) == (protocol.VERSION, False)
+
+
+def test_an_old_client_is_not_asked() -> None:
+    """Its request has its secrets, agents and logins."""
+    request = read_request({"version": 1, "secrets": {"s": "eA=="}, "ssh": ["a"], "logins": {"r": ["u", "p", ""]}})
+    old = ClientCredentials(request, lambda _kind, question: pytest.fail(f"asked {question}"))
+    assert (old.secret("s"), old.secret("t"), old.has_agent("a"), old.has_agent("b")) == (b"x", None, True, False)
+    assert (bool(old.login("r")), old.login("other")) == (True, None)
 
 
 def test_a_request_is_typed_but_need_not_be_utf_8(tmp_path: Path) -> None:

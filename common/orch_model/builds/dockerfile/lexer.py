@@ -36,10 +36,12 @@ class LogicalLine:
 
 @dataclass(frozen=True, slots=True)
 class Lexed:
-    """A Dockerfile's lines and its escape character."""
+    """A Dockerfile's lines and its directives."""
 
     lines: tuple[LogicalLine, ...]
     escape: str
+    #: The image that BuildKit would use to read the file.
+    syntax: str = ""
 
 
 def lex(text: str, *, file: str = "Dockerfile") -> Lexed:
@@ -51,26 +53,25 @@ def lex(text: str, *, file: str = "Dockerfile") -> Lexed:
     if len(text) > DOCKERFILE_BYTES_MAX:
         raise DockerfileError(f"it has more than {DOCKERFILE_BYTES_MAX} characters; is this a Dockerfile?", file=file)
     raw = text.removeprefix("\ufeff").replace("\r\n", "\n").split("\n")
-    escape = _escape_directive(raw, file)
-    return Lexed(tuple(_Lines(raw, escape, file).logical()), escape)
+    directives = _directives(raw, file)
+    escape = directives.get("escape", "\\")
+    return Lexed(tuple(_Lines(raw, escape, file).logical()), escape, directives.get("syntax", ""))
 
 
-def _escape_directive(raw: list[str], file: str) -> str:
-    seen: set[str] = set()
+def _directives(raw: list[str], file: str) -> dict[str, str]:
+    found: dict[str, str] = {}
     for number, line in enumerate(raw, start=1):
         match = _DIRECTIVE.match(line.strip())
         if not match or match.group(1).lower() not in ("syntax", "escape", "check"):
             break
         name = match.group(1).lower()
         value = match.group(2)
-        if name in seen:
+        if name in found:
             raise DockerfileError(f"the directive {name} occurs twice; keep one", file=file, line=number)
-        seen.add(name)
-        if name == "escape":
-            if value not in ("\\", "`"):
-                raise DockerfileError(f"escape must be \\ or `, not {value!r}", file=file, line=number)
-            return value
-    return "\\"
+        if name == "escape" and value not in ("\\", "`"):
+            raise DockerfileError(f"escape must be \\ or `, not {value!r}", file=file, line=number)
+        found[name] = value
+    return found
 
 
 def _is_blank_or_comment(line: str) -> bool:

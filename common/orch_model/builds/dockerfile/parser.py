@@ -65,6 +65,8 @@ class Dockerfile:
     file: str
     instructions: tuple[Instruction, ...]
     escape: str
+    #: The value of ``# syntax=``.
+    syntax: str = ""
 
     def error(self, line: int, message: str) -> DockerfileError:
         """Returns an error at a line of this file."""
@@ -89,7 +91,7 @@ def parse(text: str, *, file: str = "Dockerfile") -> Dockerfile:
         raise DockerfileError(
             f"{first.keyword} appears before the first FROM; only ARG is allowed there", file=file, line=first.line
         )
-    return Dockerfile(file, instructions, lexed.escape)
+    return Dockerfile(file, instructions, lexed.escape, lexed.syntax)
 
 
 def parse_triggers(lines: tuple[str, ...], *, image: str) -> tuple[Instruction, ...]:

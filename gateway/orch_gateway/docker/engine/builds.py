@@ -1,4 +1,4 @@
-"""``POST /build``: Docker's classic build, on this node's builder. BuildKit's protocols are refused (decision 83)."""
+"""``POST /build``: Docker's classic build, on this node's builder. buildx takes another way: see `buildx`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from orch_docker.documents import Document, Json
 from orch_gateway.docker.registry_auth import build_logins
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
-from orch_gateway.docker.unsupported import NO_BUILDKIT
 from orch_model.access.image_scope import tagged_name
 from orch_model.builds.events import BuildEventKind
 from orch_model.builds.spec import Build
@@ -39,7 +38,8 @@ _QUIET_LINES: Final = 100
 async def build_image(request: ApiRequest) -> web.StreamResponse:
     """Builds an image from the archive in the body, or from the URL in ``remote``."""
     if request.text("version") == "2" or _json(request, "outputs").children("outputs"):
-        raise Unimplemented(NO_BUILDKIT)
+        advice = "use the classic build (version=1, or DOCKER_BUILDKIT=0), or docker buildx build"
+        raise Unimplemented("cannot build with version=2 or outputs", "orch does not run BuildKit", advice)
     if request.flag("squash"):
         raise Unimplemented("cannot squash the image's layers", "", "use a multi-stage build")
     if request.text("isolation") not in ("", "default") or "securityopt" in request.http.query:

@@ -22,6 +22,7 @@ from orch import (
 )
 from orch_docker.documents import Json, omit_empty
 from orch_docker.images import NO_MANIFEST_DIGEST, tags_of
+from orch_gateway.docker.buildx.clients import buildx_client
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
 from orch_gateway.docker.registry_auth import header_login, parse_login, registry_at
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -131,7 +132,10 @@ async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
 
 async def push_image(request: ApiRequest) -> web.StreamResponse:
     """Pushes one tag, or all tags of a repository."""
-    names = await _local_names(request, with_tag(request.reference, request.text("tag")))
+    reference = with_tag(request.reference, request.text("tag"))
+    if buildx_client(request).has_just_pushed(reference):
+        return web.json_response({"status": f"the build has pushed {reference} already"})
+    names = await _local_names(request, reference)
     images = request.backend.client.images
     node_id = await request.backend.node_id()
 

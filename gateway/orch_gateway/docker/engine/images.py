@@ -15,6 +15,7 @@ from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole
 from orch_docker.documents import Json
 from orch_docker.images import history_documents, image_document, image_summary_document, tags_of
 from orch_gateway.backend import Backend
+from orch_gateway.docker.buildx.clients import buildx_client
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.access.image_scope import repository_of
@@ -96,7 +97,13 @@ def _matches(pattern: re.Pattern[str], slashes: int, name: str) -> bool:
 
 async def inspect_image(request: ApiRequest) -> web.Response:
     """Describes an image."""
-    return web.json_response(image_document(await find_image(request.backend, request.reference), request.version))
+    try:
+        found = await find_image(request.backend, request.reference)
+    except NotFound:
+        if not buildx_client(request).has_just_pushed(request.reference):
+            raise
+        return web.json_response({"RepoTags": [request.reference], "RepoDigests": []})
+    return web.json_response(image_document(found, request.version))
 
 
 async def image_history(request: ApiRequest) -> web.Response:

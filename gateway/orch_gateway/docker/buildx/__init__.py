@@ -1,0 +1,1 @@
+"""Answers buildx, and therefore plain ``docker build``, with orch's own builder (decision 107)."""

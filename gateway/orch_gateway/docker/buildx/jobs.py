@@ -1,0 +1,138 @@
+"""A job of buildx: it opens one, follows its progress, has the Dockerfile built, and then returns the outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import AsyncIterator
+from contextlib import closing
+
+from orch import AlreadyExists, Build, BuildResult, FailedPrecondition
+from orch_gateway.backend import Backend
+from orch_gateway.docker.buildx.clients import BuildxClient
+from orch_gateway.docker.buildx.limits import waiting_for
+from orch_gateway.docker.buildx.options import IMAGE_CONFIG, translate, unsupported
+from orch_gateway.docker.buildx.progress import JobProgress
+from orch_gateway.docker.buildx.source import BuildxSource
+from orch_model.access.image_scope import tagged_name
+from orch_model.builds.spec import IMAGE
+from orch_proto import buildkit_pb2 as buildkit
+from orch_proto import defaults
+
+
+class Job:
+    """The state that the calls of one job share. They arrive in any order."""
+
+    def __init__(self, backend: Backend, client: BuildxClient, pushed: set[str]) -> None:
+        self._pushed = pushed
+        self._backend = backend
+        self._client = client
+        self._request = buildkit.SolveRequest()
+        self._opened = asyncio.Event()
+        self._followed = asyncio.Event()
+        self._returned = asyncio.Event()
+        self._has_started = False
+        self._error = ""
+        self._response: dict[str, str] = {}
+        self.progress = JobProgress()
+
+    @property
+    def _has_output(self) -> bool:
+        return bool(self._request.exporter or self._request.exporters)
+
+    async def solve(self, request: buildkit.SolveRequest) -> buildkit.SolveResponse:
+        """Opens the job, and returns its outcome once the client has ended it."""
+        if self._opened.is_set():
+            raise AlreadyExists("cannot open a job", "its ID is in use")
+        self._request = request
+        self._opened.set()
+        if request.frontend or request.HasField("definition"):
+            self._error = str(unsupported("a client other than buildx"))
+            self._returned.set()
+        try:
+            await self._returned.wait()
+            async with waiting_for("it to read the progress"):
+                await self._followed.wait()  # a later call would find no job, and wait for one
+        finally:
+            self.progress.close()
+        if self._error:
+            raise FailedPrecondition(self._error)
+        if self._has_output and not self._response:
+            raise unsupported("a build graph")
+        return buildkit.SolveResponse(exporter_response=self._response)
+
+    def follow(self) -> AsyncIterator[buildkit.StatusResponse]:
+        """Yields the progress."""
+        self._followed.set()
+        return self.progress.updates()
+
+    async def end(self, request: buildkit.ReturnRequest) -> None:
+        """Takes the client's verdict."""
+        await self._wait_until_open()
+        if request.HasField("error"):
+            self._error = request.error.message or "buildx has reported an error"
+        self._returned.set()
+
+    async def build(self, request: buildkit.FrontendSolveRequest) -> buildkit.FrontendSolveResponse:
+        """Builds the Dockerfile, and puts the image wherever the job wants it."""
+        await self._wait_until_open()
+        if not request.frontend:  # a graph for `StatFile`, which needs no result
+            return buildkit.FrontendSolveResponse(result=_result("scratch"))
+        build = translate(self._request, request)
+        if self._has_started:
+            raise AlreadyExists("cannot build the image", "its job has a build already")
+        self._has_started = True
+        if not self._has_output:
+            await self.progress.warn("no output was requested, so the image gets no name")
+        builds = self._client.limits.builds
+        if builds.locked():
+            await self.progress.start(None, f"[internal] wait until fewer than {defaults.BUILDX_BUILDS} builds run")
+        async with builds:
+            await self.progress.complete(None)
+            result = await self._run(build, request)
+        self._response = {
+            "containerimage.digest": result.digest or result.image_id,
+            "containerimage.config.digest": result.image_id,
+            "image.name": ",".join(build.tags),
+        }
+        reference = result.image_id
+        if _runs_anywhere(build):
+            reference = f"{build.tags[0]}@{result.digest}"
+            self._pushed.update(map(tagged_name, build.tags))
+        return buildkit.FrontendSolveResponse(result=_result(reference))
+
+    async def _run(self, build: Build, request: buildkit.FrontendSolveRequest) -> BuildResult:
+        backend, client = self._backend, self._client
+        source = BuildxSource(
+            build,
+            request.frontend_opt,
+            await client.session(self._request.session),
+            find_session=client.session,
+            user=backend.principal.name,
+            budget=client.limits.memory_bytes,
+            progress=self.progress,
+        )
+        with closing(source):
+            await backend.bypass_leaderless_manager()
+            node_id = "" if _runs_anywhere(build) else await backend.node_id()
+            return await backend.client.images.build(build, source=source, node=node_id, on_event=self.progress.report)
+
+    async def _wait_until_open(self) -> None:
+        async with waiting_for("it to open the job"):
+            await self._opened.wait()
+
+
+def _runs_anywhere(build: Build) -> bool:
+    """Returns whether each platform may go to a node of its architecture, because the user looks in the registry."""
+    return build.push and bool(build.platforms)
+
+
+def _result(reference: str) -> buildkit.Result:
+    """Describes an image. buildx checks the graph, and passes the metadata to the targets that depend on this one."""
+    image = buildkit.Op(source=buildkit.SourceOp(identifier=IMAGE + reference)).SerializeToString()
+    digest = f"sha256:{hashlib.sha256(image).hexdigest()}"
+    last = buildkit.Op(inputs=[buildkit.Input(digest=digest)]).SerializeToString()
+    definition = buildkit.Definition(ops=[image, last], metadata={digest: buildkit.Empty()})
+    metadata = {IMAGE_CONFIG: json.dumps({"reference": reference}).encode()}
+    return buildkit.Result(ref=buildkit.Ref(id=digest, definition=definition), metadata=metadata)

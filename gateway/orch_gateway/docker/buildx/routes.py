@@ -1,0 +1,48 @@
+"""``POST /grpc`` and ``POST /session``, which turn a connection into gRPC.
+
+Every role may open them, and each call checks the role. If ``/grpc`` failed, buildx would hide the reason and start
+BuildKit in a container instead.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+from orch import UserRole
+from orch_gateway.docker.buildx import tunnels
+from orch_gateway.docker.buildx.clients import buildx_client
+from orch_gateway.docker.buildx.control import Control
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import FrameKind, HijackedConnection, hijack
+
+
+async def open_control(request: ApiRequest) -> web.StreamResponse:
+    """Takes a connection on which buildx asks for builds."""
+    client = buildx_client(request)
+    with client.noting_pushes() as pushed:
+        handlers = [Control(request.backend, client, pushed)]
+        return await hijack(request, lambda connection: tunnels.serve(_tunnel(request, connection), handlers), tty=True)
+
+
+async def open_session(request: ApiRequest) -> web.StreamResponse:
+    """Takes a connection on which buildx serves its files and credentials."""
+    client = buildx_client(request)
+
+    async def hold(connection: HijackedConnection) -> None:
+        await client.hold_session(request.http.headers, _tunnel(request, connection))
+
+    with client.limits.calls.holding(1):
+        return await hijack(request, hold, tty=True)
+
+
+def _tunnel(request: ApiRequest, connection: HijackedConnection) -> tunnels.Tunnel:
+    return tunnels.Tunnel(connection.read, partial(connection.write, FrameKind.STDOUT), request.backend.run_dir)
+
+
+ROUTES: Final = (
+    ApiRoute("POST", "/grpc", open_control, UserRole.READ),
+    ApiRoute("POST", "/session", open_session, UserRole.READ),
+)

@@ -1,0 +1,129 @@
+"""Calls the services that buildx offers during a build: its files, secrets, logins and SSH agents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+from urllib.parse import quote_plus, urlsplit
+
+import grpc
+
+from orch import FailedPrecondition
+from orch_gateway.docker.buildx.limits import waiting_for
+from orch_model.images.registries import DEFAULT_REGISTRY
+from orch_proto import buildkit_pb2 as buildkit
+from orch_proto.node_pb2 import RegistryLogin
+from orch_support.cancellation import CancellationGuard
+
+_ABSENT: Final = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED)
+
+
+@contextmanager
+def client_errors(what: str) -> Iterator[None]:
+    """Turns the failure of a call to the client into an `OrchError`."""
+    try:
+        with CancellationGuard():
+            yield
+    except grpc.aio.AioRpcError as error:
+        raise FailedPrecondition(f"cannot get {what} from buildx", error.details() or error.code().name) from error
+    except asyncio.InvalidStateError as error:  # a write to a call that has ended
+        raise FailedPrecondition(f"cannot get {what} from buildx", "it has ended the transfer") from error
+
+
+class BuildxSession:
+    """A channel back to the client.
+
+    Args:
+        channel: reaches the client's services.
+        shared_key: names the client's machine and the directory of its context, or is empty.
+    """
+
+    def __init__(self, channel: grpc.aio.Channel, shared_key: str) -> None:
+        self._channel = channel
+        self.shared_key = shared_key
+
+    def diff_copy(self, directory: str, *, paths: Sequence[str] = (), excluded: Sequence[str] = ()) -> Any:
+        """Starts the transfer of a directory, or of some paths in it. The client resolves links in those paths."""
+        metadata = []
+        for key, values in (("dir-name", [directory]), ("followpaths", paths), ("exclude-patterns", excluded)):
+            metadata.append((f"{key}-encoded", "1"))
+            metadata += [(key, quote_plus(value)) for value in values]
+        return self._stream("/moby.filesync.v1.FileSync/DiffCopy", buildkit.Packet)(metadata=metadata)
+
+    async def upload(self, url: str) -> AsyncGenerator[bytes]:
+        """Yields the client's standard input, which it has offered under a URL. It can be read only once."""
+        metadata = [("urlpath", quote_plus(urlsplit(url).path, safe="/"))]
+        call = self._stream("/moby.upload.v1.Upload/Pull", buildkit.BytesMessage)(metadata=metadata)
+        try:
+            while True:
+                with client_errors("the build context"):
+                    async with waiting_for("the build context"):
+                        message = await call.read()
+                if not isinstance(message, buildkit.BytesMessage):
+                    return
+                yield message.data
+        finally:
+            call.cancel()
+
+    async def secret(self, name: str) -> bytes | None:
+        """Returns a secret, if the client has it."""
+        method, request = "/moby.buildkit.secrets.v1.Secrets/GetSecret", buildkit.GetSecretRequest(id=name)
+        response = await self._ask(f"the secret {name}", method, request, buildkit.GetSecretResponse)
+        return None if response is None else bytes(response.data)
+
+    async def login(self, registry: str) -> RegistryLogin | None:
+        """Returns the client's credentials for a registry, if it has any."""
+        request = buildkit.CredentialsRequest(host="registry-1.docker.io" if registry == DEFAULT_REGISTRY else registry)
+        method = "/moby.filesync.v1.Auth/Credentials"
+        response = await self._ask(f"the login for {registry}", method, request, buildkit.CredentialsResponse)
+        if response is None or not response.secret:
+            return None
+        if response.username:
+            return RegistryLogin(registry=registry, username=response.username, password=response.secret)
+        return RegistryLogin(registry=registry, identity_token=response.secret)
+
+    async def has_agent(self, name: str) -> bool:
+        """Returns whether the client forwards an SSH agent."""
+        method, request = "/moby.sshforward.v1.SSH/CheckAgent", buildkit.CheckAgentRequest(id=name)
+        absent = (*_ABSENT, grpc.StatusCode.UNKNOWN)  # its answer if it has only other agents
+        return await self._ask(f"the SSH agent {name}", method, request, buildkit.Empty, absent) is not None
+
+    async def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
+        """Sends requests to an SSH agent, and yields its answers."""
+        connect = self._stream("/moby.sshforward.v1.SSH/ForwardAgent", buildkit.BytesMessage)
+        with client_errors(f"the SSH agent {name}"):
+            call = connect(metadata=[("buildkit.ssh.id", quote_plus(name))])
+
+        async def send() -> None:
+            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # reading reports why the call has ended
+                async for data in requests:
+                    await call.write(buildkit.BytesMessage(data=data))
+
+        sending = asyncio.create_task(send())
+        try:
+            with client_errors(f"the SSH agent {name}"):
+                async for message in call:
+                    yield message.data
+        finally:
+            sending.cancel()
+            call.cancel()
+
+    def _stream(self, method: str, message: Any) -> Any:
+        return self._channel.stream_stream(method, message.SerializeToString, message.FromString)
+
+    async def _ask(
+        self, what: str, method: str, request: Any, response: Any, absent: Sequence[grpc.StatusCode] = _ABSENT
+    ) -> Any:
+        """Returns the response, or None if the client lacks what it is asked for."""
+        with client_errors(what):
+            try:
+                async with waiting_for(what):
+                    return await self._channel.unary_unary(method, None, response.FromString)(
+                        request.SerializeToString()
+                    )
+            except grpc.aio.AioRpcError as error:
+                if error.code() not in absent:
+                    raise
+        return None

@@ -1,0 +1,178 @@
+"""The build source that asks buildx. It never reads the gateway's own machine."""
+
+from __future__ import annotations
+
+import posixpath
+import stat
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, closing
+
+from orch import Build, BuildListing, BuildSource, FailedPrecondition, InvalidArgument
+from orch_gateway.docker.buildx.limits import Budget
+from orch_gateway.docker.buildx.options import LOCAL
+from orch_gateway.docker.buildx.progress import JobProgress
+from orch_gateway.docker.buildx.session import BuildxSession
+from orch_gateway.docker.buildx.transfer import DirectoryTransfer
+from orch_model.builds.file_patterns import RULES_MAX
+from orch_model.builds.session import DOCKERFILE_BYTES_MAX, IGNORE_BYTES_MAX
+from orch_model.builds.spec import decode_dockerfile
+from orch_proto.node_pb2 import RegistryLogin
+
+#: The client's names for the directories of the main context and the Dockerfile.
+_CONTEXT, _DOCKERFILE = "context", "dockerfile"
+
+
+class BuildxSource(BuildSource):
+    """What buildx has for one build. The caller must close it.
+
+    Args:
+        build: the translated request.
+        options: the request's options, which say where the files are.
+        session: the job's own session.
+        find_session: returns a session by ID. Targets that have the same directory share a further one.
+        user: the client's name.
+        budget: pays for the listings.
+        progress: shows the transfers.
+    """
+
+    has_credentials = True
+
+    def __init__(
+        self,
+        build: Build,
+        options: Mapping[str, str],
+        session: BuildxSession,
+        *,
+        find_session: Callable[[str], Awaitable[BuildxSession]],
+        user: str,
+        budget: Budget,
+        progress: JobProgress,
+    ) -> None:
+        self._build = build
+        self._options = options
+        self._session = session
+        self._find_session = find_session
+        self._user = user
+        self._budget = budget
+        self._progress = progress
+        self._transfers: dict[str, DirectoryTransfer] = {}
+
+    def close(self) -> None:
+        """Ends the transfers that are still open."""
+        for transfer in self._transfers.values():
+            transfer.close()
+
+    async def dockerfile(self) -> tuple[str, str] | None:
+        """Reads the Dockerfile, unless it is in an archive or behind a URL."""
+        if "context" in self._options and "dockerfilekey" not in self._options:
+            return None
+        name = self._build.dockerfile
+        data = await self._read_file(_DOCKERFILE, name, DOCKERFILE_BYTES_MAX)
+        if data is None:
+            raise InvalidArgument(f"cannot read {name}", "no such file", "create it, or select another with --file")
+        try:
+            return name, decode_dockerfile(data)
+        except ValueError as error:
+            raise InvalidArgument(f"cannot build with {name}", *error.args) from error
+
+    async def listing(self, context: str, paths: Sequence[str] | None) -> BuildListing | None:
+        """Lists a directory of the client, and keeps the transfer open for `files`."""
+        location = self._build.named[context] if context else self._options.get("context", LOCAL + _CONTEXT)
+        if not location.startswith(LOCAL):
+            return None
+        directory, what = location.removeprefix(LOCAL), f"build context {context}".rstrip()
+        await self._progress.start(context, f"[internal] load {what}")
+        ignored = None
+        if not context:
+            ignored = await self._read_file(_DOCKERFILE, f"{self._build.dockerfile}.dockerignore", IGNORE_BYTES_MAX)
+        if ignored is None:
+            ignored = await self._read_file(directory, ".dockerignore", IGNORE_BYTES_MAX)
+        session = await self._session_of(directory)
+        call = session.diff_copy(directory, paths=paths or (), excluded=_patterns(ignored or b""))
+        if context in self._transfers:  # from a run that a node has refused
+            self._transfers[context].close()
+        transfer = self._transfers[context] = DirectoryTransfer(call, f"the {what}", self._budget)
+        await transfer.read_listing()
+        key = self._options.get(f"sharedkey:localdir:{context}", directory) if context else self._session.shared_key
+        return BuildListing(transfer.entries, key.partition(":")[0], self._owner(context))
+
+    async def files(self, context: str, positions: Sequence[int]) -> AsyncGenerator[bytes]:
+        """Yields files, and ends the context's transfer."""
+        with closing(self._transfers[context]) as transfer:
+            async with aclosing(transfer.files(positions)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+        await self._progress.complete(context)
+
+    def archive(self) -> AsyncGenerator[bytes]:
+        """Yields the client's standard input."""
+        return self._session.upload(self._options["context"])
+
+    async def secret(self, name: str) -> bytes | None:
+        """Returns a secret of ``--secret``."""
+        return await self._session.secret(name)
+
+    async def login(self, registry: str) -> RegistryLogin | None:
+        """Returns a login of ``docker login``. A broken credential helper does not keep public images from use."""
+        try:
+            return await self._session.login(registry)
+        except FailedPrecondition as error:
+            await self._progress.warn(str(error))
+            return None
+
+    async def has_agent(self, name: str) -> bool:
+        """Returns whether ``--ssh`` has named an agent."""
+        return await self._session.has_agent(name)
+
+    def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
+        """Connects to an agent of ``--ssh``."""
+        return self._session.agent(name, requests)
+
+    def _owner(self, context: str) -> str:
+        """Returns the key under which the node caches a context.
+
+        The client's key has only the last part of the directory's path. The image's name tells ``a/src`` from
+        ``b/src``, whose files could agree in size and mtime.
+        """
+        if not self._session.shared_key:
+            return ""
+        image = next(iter(self._build.tags), "")
+        repository = image.rpartition(":")[0] if ":" in posixpath.basename(image) else image
+        return f"{self._user}\0{self._session.shared_key}\0{repository}\0{context}"
+
+    async def _session_of(self, directory: str) -> BuildxSession:
+        shared = self._options.get(f"local-sessionid:{directory}")
+        return await self._find_session(shared) if shared else self._session
+
+    async def _read_file(self, directory: str, path: str, limit_bytes: int) -> bytes | None:
+        call = (await self._session_of(directory)).diff_copy(directory, paths=[path])
+        with closing(DirectoryTransfer(call, path, self._budget)) as transfer:
+            await transfer.read_listing()
+            # The listing has the file, or else the links that lead to it and their target.
+            files = [position for position, entry in enumerate(transfer.entries) if stat.S_ISREG(entry[1])]
+            is_directory = any(entry[0] == path and stat.S_ISDIR(entry[1]) for entry in transfer.entries)
+            if not files or is_directory:
+                return None
+            data = bytearray()
+            async with aclosing(transfer.files(files[:1])) as chunks:
+                async for chunk in chunks:
+                    data += chunk
+                    if len(data) > limit_bytes:
+                        why = f"it is larger than {limit_bytes} bytes"
+                        raise InvalidArgument(f"cannot use {path}", why, "use a smaller file")
+            return bytes(data)
+
+
+def _patterns(ignore_file: bytes) -> list[str]:
+    """Returns the lines of a ``.dockerignore`` in the form that the client matches against relative paths."""
+    patterns = []
+    for line in ignore_file.decode("utf-8-sig", "replace").splitlines():
+        text = line.strip()
+        if not text or line.startswith("#"):
+            continue
+        negation = "!" if text.startswith("!") else ""
+        if path := posixpath.normpath(text.removeprefix("!").strip()).lstrip("/"):
+            patterns.append(negation + path)
+    if len(patterns) > RULES_MAX:
+        raise InvalidArgument("cannot use .dockerignore", f"it has more than {RULES_MAX} lines", "use wildcards")
+    return patterns

@@ -1,0 +1,140 @@
+"""Receives a directory from buildx: first the list of its entries, then the files that the builder asks for."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from typing import Any, Final
+
+from orch import FailedPrecondition, InvalidArgument
+from orch_gateway.docker.buildx.limits import Budget, waiting_for
+from orch_gateway.docker.buildx.session import client_errors
+from orch_model.builds.session import ENTRIES_MAX, RECENT_CHANGE_NS
+from orch_proto import defaults
+from orch_proto.buildkit_pb2 import Packet, Stat
+
+#: The bits of Go's fs.FileMode. The special files are devices, pipes, sockets and irregular files.
+_DIRECTORY: Final = 1 << 31
+_LINK: Final = 1 << 27
+_SPECIAL: Final = 1 << 26 | 1 << 25 | 1 << 24 | 1 << 21 | 1 << 19
+_MODE_BITS: Final = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}
+#: The client queues 128 requests, and then stops reading.
+_BATCH_FILES: Final = 100
+#: What Python needs for an entry or a chunk, apart from its text.
+_OBJECT_BYTES: Final = 256
+
+
+class DirectoryTransfer:
+    """One transfer. The caller must close it.
+
+    Args:
+        call: the result of `BuildxSession.diff_copy`.
+        what: the directory's name in messages.
+        budget: pays for the listing.
+    """
+
+    def __init__(self, call: Any, what: str, budget: Budget) -> None:
+        self._call = call
+        self._what = what
+        self._budget = budget
+        self._taken_bytes = 0
+        #: In the format of `BuildListing`.
+        self.entries: list[list[Any]] = []
+        #: The client's number for each entry. It also counts the special files, which are left out.
+        self._ids: list[int] = []
+
+    async def read_listing(self) -> None:
+        """Fills `entries`."""
+        newest_ns = time.time_ns() - RECENT_CHANGE_NS
+        for number in range(ENTRIES_MAX + 1):
+            file = (await self._read(Packet.PACKET_STAT)).stat
+            if not file.path:
+                return
+            if not file.mode & _SPECIAL:
+                entry = _entry(file, newest_ns)
+                size_bytes = _OBJECT_BYTES + 2 * len(json.dumps(entry))  # the request holds copies
+                self._budget.take(size_bytes)
+                self._taken_bytes += size_bytes
+                self.entries.append(entry)
+                self._ids.append(number)
+        why = f"it has more than {ENTRIES_MAX} entries"
+        raise InvalidArgument(f"cannot use {self._what}", why, "exclude unneeded files in .dockerignore")
+
+    async def files(self, positions: Sequence[int]) -> AsyncGenerator[bytes]:
+        """Yields the content of files in order, with an empty chunk after each, and ends the transfer."""
+        for batch in self._batches(positions):
+            for number in batch:
+                await self._write(Packet(type=Packet.PACKET_REQ, id=number))
+            # The client sends several files at once, but the builder takes them one after the other.
+            early: dict[int, deque[bytes]] = {number: deque() for number in batch}
+            early_bytes = 0
+            for number in batch:
+                while True:
+                    while not early[number]:
+                        packet = await self._read(Packet.PACKET_DATA)
+                        early_bytes += _OBJECT_BYTES + len(packet.data)
+                        if packet.id not in early or early_bytes > defaults.BUILDX_EARLY_BYTES:
+                            why = "buildx has sent more than it had listed"
+                            raise FailedPrecondition(f"cannot use {self._what}", why, "build again once no file grows")
+                        early[packet.id].append(packet.data)
+                    chunk = early[number].popleft()
+                    early_bytes -= _OBJECT_BYTES + len(chunk)
+                    yield chunk
+                    if not chunk:
+                        break
+                del early[number]
+        await self._write(Packet(type=Packet.PACKET_FIN))
+        await self._read(Packet.PACKET_FIN)
+
+    def close(self) -> None:
+        """Ends the call and frees the listing."""
+        self._call.cancel()
+        self._budget.give_back(self._taken_bytes)
+        self._taken_bytes = 0
+        self.entries, self._ids = [], []
+
+    def _batches(self, positions: Sequence[int]) -> Iterator[list[int]]:
+        """Groups files so that those that may arrive early fit the buffer. The first of a batch is never early."""
+        batch: list[int] = []
+        size_bytes = 0
+        for position in positions:
+            size_bytes += self.entries[position][3]
+            if batch and (len(batch) == _BATCH_FILES or size_bytes > defaults.BUILDX_EARLY_BYTES // 2):
+                yield batch
+                batch = []
+            if not batch:
+                size_bytes = 0
+            batch.append(self._ids[position])
+        if batch:
+            yield batch
+
+    async def _write(self, packet: Packet) -> None:
+        with client_errors(self._what):
+            async with waiting_for(self._what):
+                await self._call.write(packet)
+
+    async def _read(self, kind: int) -> Packet:
+        with client_errors(self._what):
+            async with waiting_for(self._what):
+                packet = await self._call.read()
+        if isinstance(packet, Packet) and packet.type == kind:
+            return packet
+        why = "it has broken off the transfer"
+        if isinstance(packet, Packet) and packet.type == Packet.PACKET_ERR:
+            why = packet.data.decode(errors="replace")
+        raise FailedPrecondition(f"cannot get {self._what} from buildx", why)
+
+
+def _entry(file: Stat, newest_ns: int) -> list[Any]:
+    path, mtime_ns = os.fsdecode(file.path), max(file.mod_time, 0)
+    mode = file.mode & 0o777 | sum(ours for theirs, ours in _MODE_BITS.items() if file.mode & theirs)
+    if file.mode & _DIRECTORY:
+        return [path, mode | stat.S_IFDIR, mtime_ns]
+    if file.mode & _LINK:
+        return [path, mode | stat.S_IFLNK, mtime_ns, os.fsdecode(file.linkname)]
+    # buildx sends no ctime or inode. As in BuildKit, the size and the mtime identify the content.
+    return [path, mode | stat.S_IFREG, mtime_ns, max(file.size, 0), mtime_ns if mtime_ns < newest_ns else 0, 0]
