@@ -1,7 +1,7 @@
 """Finds the part of a named build context that a Dockerfile copies, so that the rest is not sent to the node.
 
 BuildKit also transfers only the paths that a build uses. This is what makes a large directory usable as a context.
-The node parses the Dockerfile; the scan here understands plain COPY lines only, and otherwise selects everything.
+Only plain COPY lines select a part. Any other use of the context selects everything.
 """
 
 from __future__ import annotations
@@ -10,36 +10,42 @@ import os
 import posixpath
 import re
 
+from orch_model.builds.dockerfile import mount_specs
+from orch_model.builds.dockerfile.parser import Instruction, parse
+from orch_model.builds.errors import DockerfileError
 from orch_model.builds.file_patterns import component_regex
 
 _PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
-#: A variable, a quote or another escape character can hide a reference to a context.
-_INDIRECT = re.compile(r"^\s*FROM\s.*[$\"'\\]|\s--(?:from|mount)=\S*[$\"'\\]|`\s*$", re.IGNORECASE | re.MULTILINE)
+#: A variable, a quote or an escape character can hide a reference to a context.
+_INDIRECT = frozenset("$\"'\\`")
 #: The limit that Linux applies to one lookup; see path_resolution(7).
 _LINKS_MAX = 40
 
 
-def joined_lines(dockerfile: str) -> str:
-    """Returns a Dockerfile without comments and line continuations."""
-    lines = [line for line in dockerfile.splitlines() if line.strip() and not line.lstrip().startswith("#")]
-    return re.sub(r"\\[ \t]*\n", "", "\n".join(lines))
-
-
 def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
     """Returns the sources of every ``COPY --from=name``, or None if the build may read other parts of that context."""
-    text = joined_lines(dockerfile)
-    if _INDIRECT.search(text):
-        return None
-    reference = re.compile(rf"(?:from=|^\s*FROM\s+(?:--\S+\s+)*){re.escape(name)}(?![^\s,])", re.IGNORECASE)
+    try:
+        instructions = parse(dockerfile).instructions
+    except DockerfileError:
+        return None  # the node reports it
     patterns: list[str] = []
-    for line in filter(reference.search, text.splitlines()):
-        keyword, *words = line.split()
-        if keyword.upper() != "COPY" or "**" in line or not all(map(_PLAIN_WORD.fullmatch, words)):
+    for item in instructions:
+        if item.keyword == "COPY" and item.flags.get("from", "").lower() == name.lower():
+            if item.json_form or "**" in item.text or not all(map(_PLAIN_WORD.fullmatch, item.args)):
+                return None
+            patterns += item.args[:-1]
+        elif _may_read(item, name):
             return None
-        while words and words[0].startswith("--"):
-            del words[0]
-        patterns += words[:-1]
     return patterns or None
+
+
+def _may_read(item: Instruction, name: str) -> bool:
+    if item.keyword == "ONBUILD":
+        return "from=" in item.text.lower()
+    base = item.args[0] if item.keyword == "FROM" else ""
+    words = (base, item.flags.get("from", ""), *item.repeated.get("mount", ()))
+    sources = (source.lower() for source in (base, *mount_specs.origins(item)))
+    return name.lower() in sources or not _INDIRECT.isdisjoint("".join(words))
 
 
 class UsedPaths:

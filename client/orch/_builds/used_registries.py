@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import re
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
 
-from orch._builds.used_paths import joined_lines
-from orch_model.builds.expand import expand, split_words
+from orch_model.builds.dockerfile import mount_specs
+from orch_model.builds.dockerfile.parser import Dockerfile, parse
+from orch_model.builds.errors import DockerfileError
+from orch_model.builds.expand import expand
 from orch_model.images.registries import registry_of
 
-_SOURCE = re.compile(r"[-,=]from=([^,]+)")
 #: The gateway scans the Dockerfiles of its clients, and variables can multiply a text. No image name is this long.
 _VALUE_CHARACTERS_MAX = 512
 _EXPANSIONS_MAX = 10_000
@@ -27,40 +27,42 @@ def used_registries(request: Mapping[str, Any]) -> list[str]:
     """Returns the registries of the images that an encoded build request names."""
     image_contexts = request.get("images", {})
     context_names = {*image_contexts, *request.get("folders", ()), *request.get("urls", ())}
-    # A named context takes the place of the image with that name.
-    images = set(_images(request["dockerfile"], request.get("build_args", {}))) - context_names
+    images: set[str] = set()
+    with contextlib.suppress(DockerfileError):  # the node reports it
+        # A named context takes the place of the image with that name.
+        images = set(_images(parse(request["dockerfile"]), request.get("build_args", {}))) - context_names
     images.update(image_contexts.values(), *(request.get(key, ()) for key in ("cache_from", "cache_to", "push")))
-    return sorted({registry_of(image) for image in images})
+    return sorted({registry_of(image) for image in images if not image.startswith("sha256:")})
 
 
-def _images(dockerfile: str, build_args: Mapping[str, str]) -> Iterator[str]:
+def _images(dockerfile: Dockerfile, build_args: Mapping[str, str]) -> Iterator[str]:
     """Yields the sources of FROM and ``from=`` that are not stages."""
     global_args = {name: value[:_VALUE_CHARACTERS_MAX] for name, value in build_args.items()}
     variables: MutableMapping[str, str] = global_args  # An ARG before the first FROM is global.
-    stages = {"scratch"}
+    stages = {"", "scratch"}
     expansions = itertools.count()
 
     def expanded(word: str, values: Mapping[str, str]) -> str:
         if len(word) > _VALUE_CHARACTERS_MAX or next(expansions) > _EXPANSIONS_MAX:
             return ""
-        return expand(word, values)[:_VALUE_CHARACTERS_MAX]
+        return expand(word, values, escape=dockerfile.escape)[:_VALUE_CHARACTERS_MAX]
 
-    for line in joined_lines(dockerfile).splitlines():
+    for item in dockerfile.instructions:
         with contextlib.suppress(ValueError):  # the node reports invalid instructions
-            keyword, *words = split_words(line)
-            flags = [word for word in words if word.startswith("--")]
-            match keyword.upper():
+            match item.keyword:
                 case "ARG":
-                    for name, has_default, default in (word.partition("=") for word in words):
+                    for name, has_default, default in (word.partition("=") for word in item.args):
                         if has_default and name not in build_args:
                             variables[name] = expanded(default, variables)
                 case "FROM":
-                    base, *alias = words[len(flags) :]
+                    base, *alias = item.args
                     image = expanded(base, global_args)
-                    if image and image.lower() not in stages:
+                    if image.lower() not in stages:
                         yield image
                     stages.update(name.lower() for name in alias[1:])
                     variables = ChainMap({}, global_args)
                 case "COPY" | "RUN":
-                    sources = (source for flag in flags for source in _SOURCE.findall(expanded(flag, variables)))
+                    sources = (
+                        expanded(word, variables) for word in (item.flags.get("from", ""), *mount_specs.origins(item))
+                    )
                     yield from (source for source in sources if source.lower() not in stages and not source.isdigit())

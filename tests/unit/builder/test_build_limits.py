@@ -68,6 +68,7 @@ def test_dockerfile_limits(text: str, message: str) -> None:
         "FROM a\nRUN " + "<<A " * 20_000 + "\n" + "A\n" * 20_000,
         "FROM a\nRUN \\" + " " * 1_000_000 + "x",
         "FROM a\nCMD " + "[" * 500_000,
+        "#a=b" + " " * 900_000 + "c\nFROM a\nRUN x",
     ],
 )
 def test_long_files_parse_in_linear_time(text: str) -> None:

@@ -10,7 +10,9 @@ from orch._builds.used_paths import UsedPaths, copied_patterns
 
 def test_sources_of_plain_copy_lines_are_found() -> None:
     """Flags, continuation lines, comments and other contexts do not change which sources are found."""
-    text = "FROM scratch\ncopy --link --from=Lib a \\\n# note\n b/*.so /x/\nCOPY --from=lib2 c /\nCOPY --from=lib d /\n"
+    text = (
+        "FROM scratch\ncopy --link --from=Lib a \\\n# note\n b/*.so /x/\nCOPY --from=lib2 c /\nCOPY --from='lib' d /\n"
+    )
     assert copied_patterns(text, "lib") == ["a", "b/*.so", "d"]
 
 
@@ -20,7 +22,7 @@ def test_sources_of_plain_copy_lines_are_found() -> None:
         "FROM lib",
         "FROM $BASE",
         "COPY --from=$NAME b /",
-        'COPY --from="lib" b /',
+        "RUN --mount=$MOUNT true",
         "COPY --from=lib $FILE /",
         'COPY --from=lib ["b c", "/"]',
         "COPY --from=lib --parents **/b /",

@@ -13,9 +13,12 @@ from orch._builds.used_registries import used_registries
         ("FROM alpine\n# FROM a.test/x\nRUN echo b.test/x", {}, ["docker.io"]),
         ("from --platform=$P \\\n a.test/x as One\nFROM one\nFROM scratch\nCOPY --from=0 a b", {}, ["a.test"]),
         ('ARG A=a B="${A}.test"\nFROM scratch\nARG B=c.test\nFROM $B/x', {"build_args": {"A": "b"}}, ["b.test"]),
-        ("COPY --from=a.test/x a b\nRUN --mount=from=b.test/x,target=/x true", {}, ["a.test", "b.test"]),
+        ("FROM scratch\nCOPY --from=a.test/x a b\nRUN --mount=from=b.test/x,target=/x true", {}, ["a.test", "b.test"]),
         ("FROM base", {"images": {"base": "a.test/x"}, "cache_from": ["b.test/x"]}, ["a.test", "b.test"]),
-        ("FROM\nFROM ${\nCOPY --from=files a b", {"folders": {"files": {}}}, []),
+        ("# escape=`\nFROM `\n a.test/x\nRUN <<END\nFROM b.test/x\nEND", {}, ["a.test"]),
+        ("FROM base", {"images": {"base": "sha256:1"}}, []),
+        ("FROM", {}, []),
+        ("FROM ${\nCOPY --from=files a b", {"folders": {"files": {}}}, []),
     ],
 )
 def test_only_images_count(dockerfile: str, options: dict[str, Any], expected: list[str]) -> None:

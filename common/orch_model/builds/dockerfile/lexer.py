@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from orch_model.builds.errors import DockerfileError
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
 
-_DIRECTIVE = re.compile(r"#\s*([A-Za-z][A-Za-z0-9]*)\s*=\s*(.+?)\s*\Z")
+_DIRECTIVE = re.compile(r"#\s*([A-Za-z][A-Za-z0-9]*)\s*=\s*(.+)\Z")
 _HEREDOC = re.compile(r"""(?:^|(?<=\s))(\d*)<<(-?)(["']?)([A-Za-z_][A-Za-z0-9_.-]*)\3(?=\s|$)""")
 _WITH_HEREDOCS = ("RUN", "COPY", "ADD")
 
