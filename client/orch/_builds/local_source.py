@@ -24,7 +24,7 @@ _BATCH_CHUNKS = 1024
 
 
 @asynccontextmanager
-async def local_source(build: Build) -> AsyncIterator[BuildSource]:
+async def local_source(build: Build) -> AsyncIterator[_LocalSource]:
     """Yields the source for the paths, Git URLs, secrets and agents that a build names.
 
     Raises:
