@@ -6,10 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_compose.export import export_stack
 from orch_compose.kubernetes.manifests import translate
 from orch_manager.admission import validation
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.service_names import parse_task_name, service_name_problem
+from orch_model.status.request_causes import likely_dependencies
+from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.callers import share_of
 from unit.compose.loading import load, problems
@@ -74,3 +77,23 @@ def test_kubernetes_gets_distinct_names_without_dots() -> None:
     assert names[:2] == ["db-main", "web-api"]
     assert names[2].startswith("web-api-")
     assert "services.db.main: the name db.main does not reach it: use db-main" in manifests.notes
+
+
+def test_an_exported_file_keeps_the_names() -> None:
+    """Its keys are not nested at their dots."""
+    stack = load(
+        "services: {web.api: {image: a, depends_on: [db.main]}, db.main: {image: b},"
+        " side.car: {image: c, network_mode: 'service:web.api'}}"
+    ).spec
+    assert load(export_stack(stack)).spec.services == stack.services
+
+
+def test_the_status_finds_a_dependency_by_its_name() -> None:
+    """It looks for names in a service's variables, to explain failing requests."""
+    text = (
+        "services: {web: {image: a, environment: [URL=pg://u@tasks.db.main:5432]},"
+        " db.main: {image: b}, db.other: {image: c}}"
+    )
+    services = {spec.annotations.name: Service(spec=spec) for spec in load(text).spec.services}
+    used = likely_dependencies(services["shop_web"], list(services.values()), "shop")
+    assert set(used) == {"shop_web", "shop_db.main"}
