@@ -59,6 +59,16 @@ def test_worker_builds(pair: Playground) -> None:
     worker("rmi", "there:1")
 
 
+def test_worker_answers_buildx(pair: Playground) -> None:
+    """Its daemon builds for buildx too, and keeps a build for a registry instead of looking for another node."""
+    worker = DockerCli(pair, node=2, plugins=("buildx",))
+    dockerfile = "FROM test:1\nRUN grep node /etc/hosts\n"
+    worker("build", "--add-host", "node:host-gateway", "-t", "there:1", "-", stdin=dockerfile)
+    worker("rmi", "there:1")
+    push = ("--push", "--platform", "linux/amd64,linux/arm64", "-t", "localhost:1/there")
+    assert "exporting to image" in worker("build", *push, "-", stdin="FROM scratch\nLABEL a=b\n", ok=False).stderr
+
+
 def test_worker_enforces_roles_and_teams(pair: Playground) -> None:
     """A member enters only the team's tasks, readers enter none, and denials are logged."""
     ids = {task.service_name: task.id for task in pair.running()}
