@@ -85,7 +85,10 @@ class ImportedSteps:
                 continue
             if not step.diff_id:
                 return step
-            if self._store.layers.get(step.chain_id) or self._fetch(source, step, state, stop):
+            stored = self._store.layers.get(step.chain_id)
+            if stored and stored.diff_id != step.diff_id:
+                continue  # A base layer's diff ID is its chain ID, so a source could name any stored layer as one.
+            if stored or self._fetch(source, step, state, stop):
                 # This entry keeps the layer from garbage collection, so that the next build need not download it.
                 # No step has such a key.
                 unused_key = hashlib.sha256(f"imported layer {step.chain_id}".encode()).hexdigest()

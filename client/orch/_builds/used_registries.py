@@ -7,7 +7,7 @@ registry, the node has to use its own credentials.
 from __future__ import annotations
 
 import contextlib
-import itertools
+import re
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
@@ -20,7 +20,10 @@ from orch_model.images.registries import registry_of
 
 #: The gateway scans the Dockerfiles of its clients, and variables can multiply a text. No image name is this long.
 _VALUE_CHARACTERS_MAX = 512
-_EXPANSIONS_MAX = 10_000
+_VARIABLES_MAX = 5000
+#: A variable with a pattern compiles a regular expression, and counts as this many.
+_PATTERN_COST = 100
+_WITH_PATTERN = re.compile(r"\$\{[^{}:]+?[#%/]")
 
 
 def used_registries(request: Mapping[str, Any]) -> list[str]:
@@ -40,10 +43,14 @@ def _images(dockerfile: Dockerfile, build_args: Mapping[str, str]) -> Iterator[s
     global_args = {name: value[:_VALUE_CHARACTERS_MAX] for name, value in build_args.items()}
     variables: MutableMapping[str, str] = global_args  # An ARG before the first FROM is global.
     stages = {"", "scratch"}
-    expansions = itertools.count()
+    cost = 0
 
     def expanded(word: str, values: Mapping[str, str]) -> str:
-        if len(word) > _VALUE_CHARACTERS_MAX or next(expansions) > _EXPANSIONS_MAX:
+        nonlocal cost
+        if len(word) > _VALUE_CHARACTERS_MAX:
+            return ""
+        cost += word.count("$") + _PATTERN_COST * len(_WITH_PATTERN.findall(word))
+        if cost > _VARIABLES_MAX and "$" in word:
             return ""
         return expand(word, values, escape=dockerfile.escape)[:_VALUE_CHARACTERS_MAX]
 

@@ -18,6 +18,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*|[0-9]|[@*#?-]")
 _DEPTH_MAX = 20
 EXPANDED_CHARACTERS_MAX = 256 * 1024
 _EDITED_CHARACTERS_MAX = 4096
+_PATTERN_CHARACTERS_MAX = 1024
 
 
 class ExpansionError(ValueError):
@@ -202,6 +203,8 @@ class _Expander:
         self._at += 2 if twice else 1
         value = self._variables.get(name, "")
         pattern = self._operand(name, "}" if operator != "/" else "/}")
+        if len(pattern) > _PATTERN_CHARACTERS_MAX:
+            raise ExpansionError(f"a pattern is longer than {_PATTERN_CHARACTERS_MAX} characters")
         if operator != "/":
             self._at += 1
             return _trim(value, pattern, at_end=operator == "%", longest=twice)

@@ -355,3 +355,22 @@ def test_the_last_run_writes_the_indexes(registry: RealRegistry, tmp_path: Path)
         node.build(cache, platform=platform)
         assert (node.cached, node.image.id) == (STEPS, builder.image.id)
         assert pull(node.store, image, lambda _line: None, platform=platform).id == builder.image.id
+
+
+def test_a_cache_cannot_pass_off_an_upper_layer_as_a_base(copy: Any, tmp_path: Path) -> None:
+    """The next step would run without the lower layers, and enter the node's cache under the real chain's key."""
+
+    def build(node: Node, dockerfile: str, *cache_from: str) -> Any:
+        (node.context / "Dockerfile").write_text(dockerfile)
+        return DirectoryBuilder(node.store, NoRunner()).build_directory(node.context, cache_from=cache_from)
+
+    node, other = Node(tmp_path / "victim"), Node(tmp_path / "forger")
+    (node.context / "d/real").mkdir(parents=True)
+    (node.context / "d/link").symlink_to("real")
+    base = "FROM scratch\nCOPY d /\nCOPY a /\n"
+    config = json.loads(other.store.config_raw(build(other, "FROM scratch\nCOPY b /\n")))
+    config["rootfs"]["diff_ids"] = [build(node, base).chain_ids[-1]]
+    copy.replace_with({**copy.stages[0], "layers": copy.stages[0]["layers"][:1]}, config)
+    build(node, "FROM scratch\nCOPY b /\nCOPY b /link/f\n", copy.name)
+    image = build(node, f"{base}COPY b /link/f\n")
+    assert MergedTree(node.store.lower_dirs(image)).lookup("/real/f")

@@ -1,5 +1,6 @@
 """The registries for which a building worker may get credentials."""
 
+import re
 from typing import Any
 
 import pytest
@@ -24,3 +25,19 @@ from orch._builds.used_registries import used_registries
 def test_only_images_count(dockerfile: str, options: dict[str, Any], expected: list[str]) -> None:
     """Every way to name an image counts. Stages, contexts, comments and commands do not."""
     assert used_registries({"dockerfile": dockerfile, **options}) == expected
+
+
+@pytest.mark.parametrize("repeats", [2, 250])
+def test_a_hostile_dockerfile_compiles_few_patterns(monkeypatch: pytest.MonkeyPatch, repeats: int) -> None:
+    """The gateway scans it in a thread that nobody can cancel. Images without variables are still found."""
+    compiled: list[int] = []
+
+    def record(pattern: str, *, longest: bool) -> re.Pattern[str]:
+        del longest
+        compiled.append(len(pattern))
+        return re.compile("")
+
+    monkeypatch.setattr("orch_model.builds.expand.shell_regex", record)
+    lines = [f"ARG p={'*a' * 255}", *(f"ARG x=${{v#{number}{'$p' * repeats}}}" for number in range(1000))]
+    assert used_registries({"dockerfile": "\n".join([*lines, "FROM r.test/base"])}) == ["r.test"]
+    assert sum(compiled) < 60_000
