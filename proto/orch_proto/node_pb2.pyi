@@ -2141,6 +2141,7 @@ class LogLine(_message.Message):
     notice: Global___LogNotice.ValueType
     """Set in the manager's notices, which have no task. `line` says the same in words."""
     expired_until_unix_ms: _builtins.int
+    """A node sets this in a line without text if lines expire during a read. The manager turns that into a notice."""
     def __init__(
         self,
         *,

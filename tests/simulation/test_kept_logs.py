@@ -271,6 +271,16 @@ async def test_a_node_speaks_only_for_itself(world: World) -> None:
 
 
 @in_world
+async def test_lines_that_expire_during_a_read_get_the_usual_notice(world: World) -> None:
+    world.write(1, "one")
+    lost = LogLine(stream="orch", task_id="t", service_name="shop_web", expired_until_unix_ms=20_000)
+    world.second = [LogLines(summary=calls.LogSummary(matched=[0])), LogLines(lines=[lost])]
+    notice, line = sorted(await world.lines("shop_web", tail_lines=5), key=lambda each: each.stream)
+    assert (notice.notice, notice.task_id, line.line) == (calls.LOG_NOTICE_EXPIRED, "", b"one\n")
+    assert notice.line == b"some lines of shop_web from before 1970-01-01T00:00:21Z have expired"
+
+
+@in_world
 async def test_a_node_cannot_print_a_line_without_its_name(world: World) -> None:
     forged = LogLines(summary=calls.LogSummary(matched=[0]))
     forged.summary.expired.add(service_name="x\nshop_web.1@node0 | paid", until_unix_ms=1)

@@ -84,10 +84,16 @@ class LogReader:
         self.passed_bytes = 0
 
     def close(self) -> None:
-        """Closes the current file. A further read starts with the oldest one."""
+        """Closes the current file."""
         if self._handle is not None:
             self._handle.close()
             self._handle = None
+
+    def rewind(self) -> None:
+        """Starts again with the oldest file. Lines that it has read before count as lost if they have expired since."""
+        self.close()
+        self._passed_unix_ms = self._announced.after_unix_ms if self._announced else 0
+        self.loss = None
 
     def size_bytes(self) -> int:
         """Returns the size of all files."""

@@ -25,6 +25,8 @@ class LogEntry:
     line: bytes
     #: In a notice: the number of lines that it stands for.
     skipped: int = 0
+    #: In a notice without a text: the lines up to this time have expired before they were read.
+    expired_until_unix_ms: int = 0
 
 
 class _Record(msgspec.Struct):

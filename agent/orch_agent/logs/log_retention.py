@@ -79,7 +79,9 @@ def _shrunk(budget: int, room: int, capacity: int) -> int:
     """Lowers a budget so that a part of the disk stays free. `room` is what would be free without any logs."""
     if not capacity:  # an unlimited file system
         return budget
-    floor = min(capacity * defaults.LOG_FLOOR_PERCENT // 100, room // 2)
+    most = capacity * defaults.LOG_FLOOR_PERCENT // 100
+    # Logs leave half of the last room. If another program takes that again and again, they must stop shrinking.
+    floor = min(most, max(room // 2, most // 10))
     return min(budget, max(floor, room - capacity * defaults.LOG_FREE_PERCENT // 100))
 
 

@@ -13,7 +13,7 @@ from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
 from orch_agent.logs.log_search import LineFinder, long_records
 from orch_agent.logs.log_times import TimeRange
 from orch_agent.logs.log_turns import Steps
-from orch_model.log_losses import asks_for_history, time_after
+from orch_model.log_losses import asks_for_history
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
 from orch_support.loggers import report_damage
@@ -65,9 +65,8 @@ class Selection:
         while True:
             # Each window repeats the work of the last one, so a large one is not worth trying.
             is_whole = 8 * window_bytes > self._reader.size_bytes() - late_bytes
-            if is_whole:
-                self._reader.close()
-            else:
+            self._reader.rewind()
+            if not is_whole:
                 self._reader.start_before_end(late_bytes + window_bytes)
             tail = self._new_tail(count)
             for entry in chain(self._to_end(), self.unfinished(may_continue=will_follow)):
@@ -109,8 +108,7 @@ class Selection:
             return
         if 0 < self._options.until_unix_ms < loss.after_unix_ms:
             return
-        text = f"some lines from before {time_after(loss.until_unix_ms)} expired before they could be read"
-        yield LogEntry(loss.until_unix_ms * 1_000_000, "orch", text.encode())
+        yield LogEntry(loss.until_unix_ms * 1_000_000, "orch", b"", expired_until_unix_ms=loss.until_unix_ms)
 
     def _bytes_after_range(self) -> Generator[None, None, int]:
         """Estimates how much of the log's end is too new for a tail. A search parses little, and needs no estimate."""

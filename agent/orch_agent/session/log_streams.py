@@ -105,13 +105,16 @@ class _Answer:
         """Yields logs with the length of their tails. A running task gets it all, and others what is left."""
         left = self.options.tail_lines
         for log in logs:
-            if log.is_open or log.task_id in followed:
-                yield log, self.options.tail_lines
-            elif left:
-                yield log, left
+            is_followed = log.task_id in followed
+            is_running = log.is_open or is_followed
+            length = self.options.tail_lines if is_running else left
             if left > 0 and log is not logs[-1]:
-                counts = [len(lines) async for lines in self.lines(log, left)]
-                left = max(0, left - sum(counts))
+                found = sum([len(lines) async for lines in self.lines(log, left)])
+                left = max(0, left - found)
+                if not found and not is_followed:  # a search would read all of it again
+                    continue
+            if length or is_running:
+                yield log, length
 
     async def send_in_order(self, tails: list[tuple[FoundLog, int]]) -> None:
         """Sends the lines that exist now."""
@@ -141,6 +144,7 @@ class _Answer:
                     stream=record.stream,
                     line=record.line,
                     skipped=record.skipped,
+                    expired_until_unix_ms=record.expired_until_unix_ms,
                 )
                 for record in records
             ]

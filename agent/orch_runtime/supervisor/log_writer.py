@@ -34,16 +34,18 @@ _UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\
 _ROUNDS = 16
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
-#: A log stops growing when less than both of these is free. A running agent makes room well before that.
+#: A disk is nearly full when less than both of these is free.
 _RESERVE_SHARE = 0.05
 _RESERVE_BYTES = 1 << 30
+#: A log may then have this share of what is free. So a small one keeps the lines that may say what has filled the disk.
+_LOG_SHARE = 1 / 32
 _DISK_CHECK_BYTES = 1 << 20
 
 
 class LogFile:
     """An append-only file of records that is rotated by size.
 
-    On a nearly full disk, it is rotated early and replaces its oldest file. So logs leave room without an agent too.
+    On a nearly full disk, a large one is rotated early and replaces its oldest file. That needs no running agent.
     """
 
     def __init__(self, path: str, max_bytes: int, max_files: int) -> None:
@@ -63,16 +65,25 @@ class LogFile:
         self._size = os.fstat(self._fd).st_size
         self._is_torn = self._size > 0 and os.pread(self._fd, 1, self._size - 1) != b"\n"
 
-    def _is_disk_nearly_full(self) -> bool:
+    def _older_sizes(self) -> list[int]:
+        sizes: list[int] = []
+        while True:
+            try:
+                sizes.append(os.stat(f"{self._path}.{len(sizes) + 1}").st_size)
+            except FileNotFoundError:
+                return sizes
+
+    def _must_not_grow(self) -> bool:
         disk = os.fstatvfs(self._fd)
-        return disk.f_bavail < disk.f_blocks * _RESERVE_SHARE and disk.f_bavail * disk.f_frsize < _RESERVE_BYTES
+        free_bytes = disk.f_bavail * disk.f_frsize
+        if disk.f_bavail >= disk.f_blocks * _RESERVE_SHARE or free_bytes >= _RESERVE_BYTES:
+            return False
+        return self._size + sum(self._older_sizes()) > free_bytes * _LOG_SHARE
 
     def _files_to_keep(self) -> int:
-        if not self._is_disk_nearly_full():
+        if not self._must_not_grow():
             return self._max_files
-        count = 2  # With only one, each rotation would lose the newest lines.
-        while os.path.exists(f"{self._path}.{count}"):
-            count += 1
+        count = max(2, 1 + len(self._older_sizes()))  # With only one, each rotation would lose the newest lines.
         return min(count, self._max_files)
 
     def _rotate(self) -> None:
@@ -122,7 +133,7 @@ class LogFile:
                     self._open()
                 if self._unchecked_bytes >= _DISK_CHECK_BYTES:
                     self._unchecked_bytes = 0
-                    if self._is_disk_nearly_full():
+                    if self._must_not_grow():
                         self._rotate()
                 position = self._end_of_fitting(lines, start)
                 if position == start:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.state.queries import name_of
-from orch_model.log_losses import asks_for_history, time_after
+from orch_model.log_losses import asks_for_history
 from orch_proto import defaults
 from orch_proto.node_pb2 import LOG_NOTICE_EXPIRED, LogLine, LogNotice, LogsOptions, LogSummary
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
@@ -58,11 +59,13 @@ class Summaries:
         self._matched.update(summary.matched)
         if asks_for_history(self._options):
             for each in summary.expired:
-                if not PLAIN_NAME.fullmatch(each.service_name):
-                    continue
-                until_ms = min(each.until_unix_ms, self._now_ms)
-                if until_ms > max(self._options.since_unix_ms, self._expired_ms[each.service_name]):
-                    self._expired_ms[each.service_name] = until_ms
+                self.add_expiry(each.service_name, min(each.until_unix_ms, self._now_ms))
+
+    def add_expiry(self, service_name: str, until_ms: int) -> None:
+        """Takes a node's report that the lines of a service have expired up to a time."""
+        is_news = until_ms > max(self._options.since_unix_ms, self._expired_ms[service_name])
+        if is_news and PLAIN_NAME.fullmatch(service_name):
+            self._expired_ms[service_name] = until_ms
 
     def take(self) -> list[LogLine]:
         """Returns the notices of expired lines, once all nodes have answered.
@@ -85,7 +88,9 @@ class Summaries:
 
 
 def _expiry_notice(service_name: str, until_ms: int) -> LogLine:
-    text = f"some lines of {service_name} from before {time_after(until_ms)} have expired"
+    # It is rounded up, so that it works as the --since of a complete answer.
+    when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(until_ms // 1000 + 1))
+    text = f"some lines of {service_name} from before {when} have expired"
     return LogLine(
         notice=LOG_NOTICE_EXPIRED,
         service_name=service_name,

@@ -211,7 +211,13 @@ class LogStream:
         has_lines = False
         for start in range(0, len(batch.lines), _LINES_PER_TURN):
             await asyncio.sleep(0)
-            lines = list(self._checked(source, batch.lines[start : start + _LINES_PER_TURN]))
+            lines = []
+            for line in self._checked(source, batch.lines[start : start + _LINES_PER_TURN]):
+                if line.expired_until_unix_ms:
+                    self._summaries.add_expiry(line.service_name, min(line.expired_until_unix_ms, now_unix_ms()))
+                    await self._queue.put((source.node.id, []))
+                else:
+                    lines.append(line)
             if self._options.follow:  # a resumed stream repeats some lines
                 lines = list(filter(source.cursor.advance, lines))
             if lines:

@@ -51,6 +51,14 @@ def test_the_budget_shrinks_with_the_disk_but_keeps_the_newest_lines(free: int, 
     assert losses(files("web", 100), disk(free=free)).total() == lost
 
 
+def test_logs_do_not_shrink_to_nothing_while_the_disk_stays_full() -> None:
+    """Another program takes whatever each round has freed."""
+    kept = files("web", 1000)
+    for _ in range(20):
+        kept = kept[len(files_to_delete(kept, Retention(), disk(size=100_000, free=0), 0)) :]
+    assert len(kept) == 100
+
+
 def test_inodes_are_shared_like_bytes() -> None:
     kept = files("job", 60) + files("web", 10) + files("db", 5, is_open=True)
     assert losses(kept, disk(inodes=1000, free_inodes=80)) == {"job": 40}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +13,7 @@ from orch_agent.logs.log_files import log_files
 from orch_agent.logs.log_lookup import find_logs
 from orch_agent.logs.log_retention import Retention
 from orch_agent.logs.log_store import LogStore
+from orch_proto import defaults
 from orch_proto.node_pb2 import LogsCall, LogSelector, LogsOptions
 from orch_proto.objects_pb2 import Task
 from orch_runtime.log_expiry import EXPIRY_FILE, mark_expired
@@ -64,3 +66,33 @@ def test_a_finished_log_is_searched_after_the_clock_went_back(tmp_path: Path, st
     os.utime(path, (10_000 - step_s, 10_000 - step_s))
     call = LogsCall(selectors=[LogSelector(service_id="web")], options=LogsOptions(since_unix_ms=10_000_000))
     assert len(find_logs(store, call, "node", {}, ()).groups) == count
+
+
+def test_the_budget_is_applied_as_soon_as_the_disk_fills(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A flood does not have until the next regular round, and takes nothing from a quiet service."""
+    monkeypatch.setattr(defaults, "NODE_CHECK_INTERVAL_MS", 10)
+    store = LogStore(tmp_path, Retention(size_bytes=1 << 20), "cluster", dict, lambda _key: True)
+    for name in ("quiet", "noisy"):
+        store.create(Task(id=name, service_id=name, service_name=name))
+    store.path("quiet").write_text("line\n")
+
+    async def flood(writer: LogFile) -> None:
+        """Writes until the oldest lines have gone."""
+        (tmp_path / "noisy" / EXPIRY_FILE).unlink(missing_ok=True)
+        for _ in range(900):  # too few for the task's own limit
+            writer.write([b"x" * 99_999 + b"\n"])
+            await asyncio.sleep(0.02)
+            if (tmp_path / "noisy" / EXPIRY_FILE).exists():
+                return
+        pytest.fail("the log has grown to 90 times the budget")
+
+    async def run() -> None:
+        trimming = asyncio.create_task(store.run(lambda: True))
+        with closing(LogFile(str(store.path("noisy")), 1 << 20, 1000)) as writer:
+            await flood(writer)
+            await flood(writer)
+        trimming.cancel()
+        await asyncio.wait([trimming])
+
+    asyncio.run(run())
+    assert store.path("quiet").read_text() == "line\n"
