@@ -2291,6 +2291,7 @@ class StackVersion(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     KEEPS_RETIRING_FIELD_NUMBER: _builtins.int
     IS_PIECEMEAL_FIELD_NUMBER: _builtins.int
+    IS_SERVICE_ROLLBACK_FIELD_NUMBER: _builtins.int
     COMPLETED_SERVICES_FIELD_NUMBER: _builtins.int
     ATOMIC_FIELD_NUMBER: _builtins.int
     number: _builtins.int
@@ -2307,6 +2308,8 @@ class StackVersion(_message.Message):
     """A user has removed or rolled back a service since the deploy, so success does not remove the retiring services."""
     is_piecemeal: _builtins.bool
     """It was made by writes to single objects, as `docker stack deploy` sends them. Further ones may still amend it."""
+    is_service_rollback: _builtins.bool
+    """It was made by the rollback of a single service, so it has no `restored_version`."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec:
         """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
@@ -2339,12 +2342,13 @@ class StackVersion(_message.Message):
         request_id: _builtins.str = ...,
         keeps_retiring: _builtins.bool = ...,
         is_piecemeal: _builtins.bool = ...,
+        is_service_rollback: _builtins.bool = ...,
         completed_services: _abc.Iterable[_builtins.str] | None = ...,
         atomic: Global___AtomicRelease | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

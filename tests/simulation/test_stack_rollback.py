@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from orch_gateway.web.rows import _stack_row
 from orch_manager.api.stacks.rollback import diff
 from orch_manager.relay.images_in_use import images_in_use
 from orch_model.enums import enum_word
@@ -24,6 +25,7 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound
 from simulation.cluster import service
+from simulation.reports import problems
 from simulation.shop_rig import (
     BROKEN,
     LABEL,
@@ -268,6 +270,7 @@ def test_a_release_that_a_service_rollback_has_undone_returns_only_by_number(wor
             with pytest.raises(FailedPrecondition, match="version 2 would undo the rollback of shop_web"):
                 await roll_back(cluster)
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
+            assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the page would offer version 2"
             assert "V=2" not in environment(cluster)
             await roll_back(cluster, 2)
             assert "V=2" in environment(cluster)
@@ -283,5 +286,21 @@ def test_the_rest_of_a_failed_release_follows_a_service_rollback() -> None:
             await cluster.deploy(with_worker(shop(BROKEN), "2"))
             await cluster.roll_back()
             assert (await roll_back(cluster)).restored_version == 1
+
+    run(scenario())
+
+
+@pytest.mark.promise
+def test_a_failed_service_rollback_is_not_answered_with_the_abandoned_release() -> None:
+    async def scenario() -> None:
+        persists = "rollback { failure_action: FAILURE_ACTION_CONTINUE }"
+        async with deployed(shop(f"{V2} {persists}"), shop(f"{V3} {persists}")) as cluster:
+            cluster.behaviour.broken_env = "V=2"
+            await cluster.roll_back()
+            await asyncio.sleep(120)
+            assert outcomes(cluster)[-1] == "failed"
+            found = problems(cluster).values()
+            assert found
+            assert [each.command for each in found if each.repair] == []
 
     run(scenario())

@@ -119,6 +119,11 @@ def version_has_run(version: StackVersion) -> bool:
     return version.outcome in _RAN and bool(version.spec.services)
 
 
+def is_rollback(version: StackVersion) -> bool:
+    """Returns whether a version comes from the rollback of the stack, or of one of its services."""
+    return bool(version.restored_version) or version.is_service_rollback
+
+
 def is_same_release(one: StackVersion, other: StackVersion) -> bool:
     """Returns whether two versions have the same services, which differ at most in their tuning."""
     return len(one.spec.services) == len(other.spec.services) and all(

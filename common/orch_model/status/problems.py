@@ -8,7 +8,7 @@ from shlex import quote
 from typing import Final, get_args
 
 from orch_model.nodes import node_problems
-from orch_model.services.releases import version_has_run
+from orch_model.services.releases import is_rollback, version_has_run
 from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
 from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
@@ -280,7 +280,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
             continue
         if version.outcome != RELEASE_OUTCOME_FAILED:
             continue
-        if version.restored_version:  # undoing a rollback would bring back what the user has just given up
+        if is_rollback(version):  # undoing a rollback would bring back what the user has just given up
             continue
         cause = causes.get(name)
         earlier = next(filter(version_has_run, stack.history), None)

@@ -6,8 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict
-from functools import partial
-from itertools import dropwhile, pairwise
+from itertools import pairwise
 from typing import Any, Final
 
 from orch_docker.documents import Json
@@ -29,7 +28,7 @@ from orch_model.services.modes import (
     start_command,
 )
 from orch_model.services.pods import partner_of
-from orch_model.services.releases import fails_requests, is_same_release, version_has_run
+from orch_model.services.releases import fails_requests, is_rollback, version_has_run
 from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
@@ -216,14 +215,6 @@ def _images(versions: Sequence[StackVersion]) -> dict[int, Json]:
     return found
 
 
-def _is_rolled_back(stack: Stack) -> bool:
-    """Returns whether the stack has returned to an earlier version, as a whole or service by service."""
-    if not stack.current.is_piecemeal or not version_has_run(stack.current):
-        return bool(stack.current.restored_version)
-    before_last_release = dropwhile(partial(is_same_release, stack.current), stack.history)
-    return any(version_has_run(each) and is_same_release(stack.current, each) for each in before_last_release)
-
-
 def _stack_row(stack: Stack) -> Json:
     images = _images([stack.current, *stack.history])
     versions = [
@@ -243,7 +234,7 @@ def _stack_row(stack: Stack) -> Json:
         "name": stack.annotations.name,
         "team": stack.team,
         "versions": versions,
-        "isRolledBack": _is_rolled_back(stack),
+        "isRolledBack": is_rollback(stack.current),
         "removing": stack.pending_delete,
     }
 

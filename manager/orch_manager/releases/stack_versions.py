@@ -20,8 +20,6 @@ from orch_rpc.errors import FailedPrecondition, NotFound
 #: Returns a version as a rollback would restore it, with the secrets and certificates that stay.
 Restore = Callable[[StackVersion], StackVersion]
 UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED, objects.RELEASE_OUTCOME_ROLLED_BACK)
-#: The message of a version that the rollback of single services has made.
-SERVICE_ROLLBACK = "service rollback"
 
 
 def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> StackVersion | None:
@@ -111,7 +109,7 @@ def choose_version(
 
 def undone_rollback(stack: Stack, target: StackVersion) -> str:
     """Returns the name of a service that has just been rolled back from its program in `target`, or an empty string."""
-    if stack.current.message != SERVICE_ROLLBACK or stack.current.outcome in UNSUCCESSFUL or not stack.history:
+    if not stack.current.is_service_rollback or stack.current.outcome in UNSUCCESSFUL or not stack.history:
         return ""
     present, abandoned, restored = map(_specs_by_name, (stack.current, stack.history[0], target))
     for name in sorted(present.keys() & abandoned.keys() & restored.keys()):

@@ -8,7 +8,6 @@ from orch_manager.api.stacks.history import DeployStep, RequestOrigin, SeriesTra
 from orch_manager.api.stacks.snapshots import amend, declaration, is_declared, snapshot
 from orch_manager.clock import Clock, IdSource
 from orch_manager.releases.dependencies import is_stranded
-from orch_manager.releases.stack_versions import SERVICE_ROLLBACK
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
@@ -32,6 +31,7 @@ _STEPS: Final[dict[type[_Member], DeployStep]] = {
     Service: DeployStep.SERVICES,
 }
 _MESSAGE: Final = "changed outside orch deploy"
+_ROLLBACK_MESSAGE: Final = "service rollback"
 
 
 def current_author() -> str:
@@ -135,7 +135,8 @@ class StackMembership:
             version = snapshot(transaction, stack.id, stack.annotations.name)
             version.number = series.version
             version.author = request.author
-            version.message = SERVICE_ROLLBACK if request.is_rollback else _MESSAGE
+            version.message = _ROLLBACK_MESSAGE if request.is_rollback else _MESSAGE
+            version.is_service_rollback = request.is_rollback
             version.is_piecemeal = True
             version.keeps_retiring = stack.current.keeps_retiring
             push_version(transaction, stack, version)
