@@ -30,7 +30,7 @@ class NoLeader(Unavailable):
 
 
 class NoManager(Unavailable):
-    """Raised for a request that needs a manager while none listens on this node. Its words suit a worker."""
+    """Raised for a request that needs a manager while none listens here. Its message assumes a worker."""
 
 
 class Upstreams:

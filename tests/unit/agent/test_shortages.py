@@ -49,6 +49,34 @@ def test_a_shortage_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
     assert run(daemon((99, 200), (100, 200))) == [[], [0], [1], [1]], "the last per cent is news"
 
 
+def test_each_full_disk_keeps_its_number(tmp_path: Path) -> None:
+    """The number identifies its problem. A later shortage takes the lowest that is free."""
+    used = dict.fromkeys("abc", 0)
+
+    async def read() -> list[Capacity]:
+        return [Capacity(resource="space", path=path, used=each, free=100 - each) for path, each in used.items()]
+
+    async def find(_capacity: Capacity) -> list[Consumer]:
+        return []
+
+    async def scenario() -> None:
+        async def numbers(**percents: int) -> dict[str, int]:
+            used.update(percents)
+            await asyncio.sleep(200)
+            return {each.capacity.path: each.number for each in monitor.shortages}
+
+        monitor = ShortageMonitor(tmp_path / "shortages", read, find)
+        running = asyncio.create_task(monitor.run(lambda: None))
+        assert await numbers(a=99) == {"a": 0}
+        assert await numbers(b=95) == {"a": 0, "b": 1}
+        assert await numbers(a=10, b=100) == {"b": 1}
+        assert await numbers(c=99) == {"b": 1, "c": 0}
+        running.cancel()
+        await asyncio.wait([running])
+
+    run(scenario())
+
+
 def test_a_volume_with_too_many_files_does_not_hide_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     images = ImageStore(tmp_path / "images", durable=False)
     for name, files in (("volumes/many", 150), ("volumes/few", 30), ("logs", 3)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from orch_model.bounds.check import violations
 from orch_model.shortages import hide_consumers
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
@@ -61,6 +62,9 @@ def test_a_node_cannot_invent_new_problems_without_end() -> None:
         shortages[1].capacity.path = f"/{number}"
         keys.update(each.key for each in find_problems(snapshot))
     assert len(keys) == 2
+    assert not list(violations(shortages[1]))
+    shortages[1].number = 16
+    assert list(violations(shortages[1]))
 
 
 def test_a_disk_keeps_its_key_when_another_recovers() -> None:

@@ -22,7 +22,7 @@ _DURATION_S: Final = defaults.ROUTE_FAILING_MS / 1000
 _FEWEST_PERIODS, _MOST_PERIODS, _ENOUGH_ERRORS = 4, 60, 20
 #: Recovery takes this many periods without trouble. One of them may merely lack the report of a node.
 _CALM_PERIODS: Final = 3
-#: It also takes so many successes that this many of them would have failed before.
+#: It also needs enough successes that the old error rate would have caused this many errors.
 _MISSING_ERRORS: Final = 3
 #: Errors may be reported this many periods after a repair.
 _LATE_PERIODS: Final = 2
