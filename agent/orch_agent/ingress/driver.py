@@ -20,6 +20,7 @@ from orch_agent.ingress import config, desired, sticky
 from orch_agent.ingress.certificate_list import CertificateList
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
+from orch_agent.ingress.dropped import DROPPED, count_dropped, with_dropped_as_errors
 from orch_agent.ingress.maps import DRAINING, EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, ROUTES_MAP, STICKY_MAP, STOPPED, Map
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, FAILED_CALLS, TIME_COUNTERS, Sample
@@ -403,12 +404,12 @@ class Driver:
     async def samples(self) -> list[Sample]:
         """Returns a sample of each route and each of its servers."""
         rows = await self._read_rows()
-        found = (
-            self._sample(backend, key, rows[backend.name, key.name if key else _ROUTE_ROW])
-            for backend in self.backends.values()
-            for key in (None, *backend.servers)
-        )
-        return [sample for sample in found if sample is not None]
+        samples = []
+        for backend in self.backends.values():
+            keys = (None, *backend.servers)
+            found = (self._sample(backend, key, rows[backend.name, key.name if key else _ROUTE_ROW]) for key in keys)
+            samples += with_dropped_as_errors([sample for sample in found if sample is not None])
+        return samples
 
     async def _read_rows(self, backend: str = "") -> dict[tuple[str, str], dict[str, str]]:
         """Returns the counters of one backend or all, by backend and row."""
@@ -431,8 +432,11 @@ class Driver:
         )
         key = (backend.name, server.name if server else _ROUTE_ROW)
         before = self._counted.get(key, Counter())
+        in_flight = int(row[_OPEN_REQUESTS])
+        if server is None:  # a request that is just ending may count twice, so this can seem to fall
+            now[DROPPED] = max(before[DROPPED], count_dropped(now, in_flight))
         self._counted[key] = now
-        return Sample(backend.route, server, now - before, int(row[_OPEN_REQUESTS])) if backend.route else None
+        return Sample(backend.route, server, now - before, in_flight) if backend.route else None
 
     def _report_final(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> None:
         if (sample := self._sample(backend, server, row)) is not None:

@@ -6,7 +6,7 @@ import asyncio
 import json
 import threading
 from collections import Counter
-from contextlib import suppress
+from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from typing import cast
@@ -20,6 +20,7 @@ from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from polling import until
+from unit.agent.guard_rig import http2
 from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
 
 
@@ -280,3 +281,23 @@ async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> No
         statuses = Counter(response.status for response in await asyncio.gather(*held))
         server.shutdown()
     assert statuses == {204: 200}
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_a_task_that_hangs_up_fails_its_requests(rig: Rig) -> None:
+    """HAProxy gives no status to such a request on a reused connection, nor in 2.6 to any over HTTP/2."""
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(EOFError):
+            await read_head(reader)
+
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    rig.programs["new"] = hang_up
+    await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
+    statuses = [(await http2(rig, "shop.test"))[0] for _ in range(6)]
+    await requests_finish(traffic)
+    whole, old, new = sorted(await reported(traffic))
+    assert old == (1, statuses.count(200), 0, 0)
+    assert new[1] == new[2] >= 2
+    assert whole == (0, old[1] + new[1], new[2], 0)
