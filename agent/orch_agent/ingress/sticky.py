@@ -57,4 +57,5 @@ def keys_by_backend(keys: Iterable[str]) -> dict[str, set[str]]:
 
 
 def _digest(object_id: str) -> str:
-    return hashlib.sha256(object_id.encode()).hexdigest()[:16]
+    """Without the prefix, a task's cookie would begin with its default host name."""
+    return hashlib.sha256(f"sticky {object_id}".encode()).hexdigest()[:16]

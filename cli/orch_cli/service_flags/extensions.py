@@ -10,7 +10,7 @@ from orch_cli.service_flags.table import FlagType, ServiceFlag
 from orch_cli.service_flags.values import gpus
 from orch_model.devices import is_gpu
 from orch_model.ingress.one_line import parse_routes
-from orch_model.ingress.options import ROUTE_OPTIONS, guard_words
+from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.syntax import route_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_model.x_orch_syntax import Syntax
@@ -85,19 +85,18 @@ def _edit_routes(spec: ServiceSpec, text: str, *, is_removal: bool) -> Iterator[
             for index in reversed(found):
                 del routes[index]
         elif found:
-            if routes[found[0]].HasField("guard") and not route.HasField("guard"):
-                guard = ",".join(guard_words(routes[found[0]]))
-                raise ValueError(
-                    f"it would open {route.host}: add {guard} to keep its guard, or --route-rm {route.host} to drop it"
-                )
-            if lost := ",".join(_lost_words(routes[found[0]], route)):
-                yield f"--route-add replaces all of {route_name(route)}, which had {lost}: repeat what it still needs"
+            yield from _check_replacement(routes[found[0]], route)
             routes[found[0]].CopyFrom(route)
         else:
             routes.append(route)
 
 
-def _lost_words(old: Route, new: Route) -> list[str]:
-    """Returns the options that only `old` has. The managers warn of those that close a host."""
-    lost = (row for row in ROUTE_OPTIONS.values() if not row.closes_host and not row.texts(new))
-    return [f"{row.name}={text}" for row in lost for text in row.texts(old)]
+def _check_replacement(old: Route, new: Route) -> Iterator[str]:
+    """Warns of the options that only `old` has. Raises ValueError if one of them keeps clients out."""
+    lost = [row for row in ROUTE_OPTIONS.values() if row.texts(old) and not row.texts(new)]
+    words = ",".join(f"{row.name}={text}" for row in lost for text in row.texts(old))
+    if closing := " and ".join(row.name for row in lost if row.closes_host):
+        advice = f"add {words} to keep its guard, or --route-rm {new.host} to replace it"
+        raise ValueError(f"{new.host} would lose {closing}: {advice}")
+    if lost:
+        yield f"--route-add replaces all of {route_name(new)}, which had {words}: repeat what it still needs"

@@ -179,6 +179,15 @@ def test_replacing_a_route_does_not_drop_its_guard_by_accident() -> None:
     assert not opened.HasField("guard")
 
 
+def test_adding_a_part_of_a_guard_does_not_drop_another() -> None:
+    """The advice has all that the route would lose, including the port that the managers cannot find again."""
+    stored = built("--route a.test,port=81,passwords=users,public=/hooks web")
+    with pytest.raises(UsageError, match="add port=81,passwords=users,public=/hooks to keep its guard"):
+        built("web --route-add a.test,allow=10.0.0.0/8", stored)
+    (swapped,) = built("web --route-add a.test,allow=10.0.0.0/8 --route-rm a.test", stored).endpoint.routes
+    assert (swapped.guard.passwords, list(swapped.guard.allow)) == ("", ["10.0.0.0/8"])
+
+
 def test_replacing_a_route_names_the_options_that_it_loses() -> None:
     """Whoever adds one key may expect the others to stay."""
     stored = built("--route a.test,port=50051,sticky=true web")

@@ -288,7 +288,10 @@ class StackParts:
         if name not in known:
             label = SCHEMA[kind].label
             reason = f"service {service} uses {label} {name}, which the stack does not declare"
-            raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
+            advice = f"declare it under {label}s, or as external"
+            if (full_name := f"{self._spec.name}_{name}") in known:  # a label of routes takes full names
+                advice = f"write its full name, {full_name}"
+            raise InvalidArgument(self._what, reason, advice)
         if self._restored is None or not object_id or object_id == known[name]:
             return known[name], name
         used: Any = self._reader.get(kind, object_id)
