@@ -1381,6 +1381,27 @@ class Service(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class EndedGuardsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___EndedGuard: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___EndedGuard | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1422,6 +1443,7 @@ class Service(_message.Message):
     FAILING_ROUTES_FIELD_NUMBER: _builtins.int
     GUARDS_FIELD_NUMBER: _builtins.int
     COVERED_HOSTS_FIELD_NUMBER: _builtins.int
+    ENDED_GUARDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1517,6 +1539,10 @@ class Service(_message.Message):
     def covered_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The guarded hosts that have no route left, and that its wildcards serve. Sorted."""
 
+    @_builtins.property
+    def ended_guards(self) -> _containers.MessageMap[_builtins.str, Global___EndedGuard]:
+        """As in Stack, for a service that has none."""
+
     def __init__(
         self,
         *,
@@ -1561,10 +1587,11 @@ class Service(_message.Message):
         failing_routes: _abc.Iterable[Global___FailingRoute] | None = ...,
         guards: _abc.Mapping[_builtins.str, Global___HostGuard] | None = ...,
         covered_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        ended_guards: _abc.Mapping[_builtins.str, Global___EndedGuard] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "ended_guards", b"ended_guards", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1576,6 +1603,30 @@ class Service(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stable_revision) -> _WhichOneofReturnType__stable_revision | None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class EndedGuard(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAST_FIELD_NUMBER: _builtins.int
+    IS_REPLACED_FIELD_NUMBER: _builtins.int
+    is_replaced: _builtins.bool
+    """The host has been served without it since, openly or by its wildcard. It returns only in place of an older guard."""
+    @_builtins.property
+    def last(self) -> Global___HostGuard: ...
+    def __init__(
+        self,
+        *,
+        last: Global___HostGuard | None = ...,
+        is_replaced: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_replaced", b"is_replaced", "last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndedGuard: _TypeAlias = EndedGuard  # noqa: Y015
 
 @_typing.final
 class HostGuard(_message.Message):
@@ -2426,6 +2477,27 @@ Global___ReleaseFailure: _TypeAlias = ReleaseFailure  # noqa: Y015
 class Stack(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class EndedGuardsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___EndedGuard: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___EndedGuard | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
@@ -2435,6 +2507,7 @@ class Stack(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ENDED_GUARDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
@@ -2454,6 +2527,10 @@ class Stack(_message.Message):
     def history(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackVersion]:
         """Newest first, at most 10."""
 
+    @_builtins.property
+    def ended_guards(self) -> _containers.MessageMap[_builtins.str, Global___EndedGuard]:
+        """The last guards of the hosts that have none now, and that a rollback could restore."""
+
     def __init__(
         self,
         *,
@@ -2466,10 +2543,11 @@ class Stack(_message.Message):
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
         stopped_since_unix_ms: _builtins.int = ...,
+        ended_guards: _abc.Mapping[_builtins.str, Global___EndedGuard] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "ended_guards", b"ended_guards", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

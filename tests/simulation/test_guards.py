@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from functools import partial
 from typing import Any
 
 import pytest
 
+from orch_manager.dispatcher.endpoints import header_of
+from orch_manager.dispatcher.guards import open_part
 from orch_manager.store.guards import holders, settle_guards
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.guards import assigned_guards, assigned_routes
@@ -284,6 +287,32 @@ async def test_a_team_cannot_fill_the_proxy_with_ranges(world: World) -> None:
         await deploy("shop", defaults.TEAM_ALLOWED_RANGES // 256, network)
     with pytest.raises(PermissionDenied, match="ranges in allow"):
         await deploy("shop-more", 1, 1)
+
+
+@simulated
+async def test_guards_always_fit_into_what_nodes_get(world: World) -> None:
+    """Otherwise their service would not be sent, and its hosts would fall to the open wildcard."""
+
+    def guarded(first: int, count: int) -> str:
+        return web(", ".join(BELOW.replace("a.x", f"h{first + number}.x") for number in range(count)))
+
+    deploy = partial(world.deploy, key="\n".join(f"user{number}:p" for number in range(256)), web=web(WILDCARD))
+    with pytest.raises(FailedPrecondition, match="the guards of service shop_one have"):
+        await deploy(one=guarded(0, 250))
+    await deploy(one=guarded(0, 90), two=guarded(90, 90), three=guarded(180, 90))
+    for name in ("shop_one", "shop_two", "shop_three"):
+        await remove(world, name)
+    header = header_of(world.cluster.store, world.cluster.store.find(Service, name="shop_web")[0], Counter())
+    assert len(header.guards) == 270
+
+
+@simulated
+async def test_an_old_node_gets_no_host_of_a_service_with_a_login(world: World) -> None:
+    """It would pass a forged identity on."""
+    await world.deploy(web=web(f"{LOGIN}, open.test"), sso=web("auth.test"))
+    store = world.cluster.store
+    parts = (open_part(store, header_of(store, service, Counter())) for service in store.all(Service))
+    assert [route.host for part in parts for route in part.routes] == ["auth.test"]
 
 
 @simulated

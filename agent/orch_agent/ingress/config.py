@@ -259,6 +259,10 @@ defaults route
   option abortonclose
   retries 3
   option redispatch 1
+  # No rule can remove a forged header from the trailers, and some servers add those to the headers.
+.if version_atleast(3.2)
+  option http-drop-request-trailers
+.endif
   timeout connect 2s
   timeout server 1h
   timeout tunnel 1h

@@ -41,6 +41,8 @@ CHECK: Final = rf"""acl is_open {route_entry.lacks("guard")}
   # A program believes these on all its hosts.
   http-request del-header '^({_FORGEABLE})' -m reg \
 if !is_open || {{ {route_entry.field("service_guards")} -m str login }}
+  # A program that parses its target as a URL would find a guarded host in "//HOST/".
+  http-request deny deny_status 400 if is_open {{ var(txn.path) -m reg '^/[/\\]' }}
   {_CLOSE_AFTER_BODY} is_open
   http-request allow if is_open
 

@@ -22,8 +22,11 @@ def parse_passwords(data: bytes) -> list[bytes]:
     Raises:
         ValueError: a line is not valid, or there are none or too many.
     """
+    lines = data.removeprefix(codecs.BOM_UTF8).splitlines()
+    if len(lines) > defaults.GUARD_PASSWORD_LINES:
+        raise ValueError(f"it has more than {defaults.GUARD_PASSWORD_LINES} lines: use login for so many users")
     found: dict[bytes, None] = {}
-    for number, line in enumerate(data.removeprefix(codecs.BOM_UTF8).splitlines(), 1):
+    for number, line in enumerate(lines, 1):
         if not line.strip() or line.lstrip().startswith(b"#"):
             continue
         if problem := _line_problem(line):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from copy import deepcopy
+from functools import cache
 from typing import Final, NamedTuple
 
-from orch_manager.releases.kept_guards import guards_of_returning_paths
 from orch_manager.state.queries import name_of
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.guards import (
@@ -41,6 +42,8 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support.text import first_few
 
 _NAMED: Final = 5
+#: What a password adds to an `AssignedGuard`.
+_DIGEST_BYTES: Final = 34
 
 
 class AdmittedGuards(NamedTuple):
@@ -73,8 +76,6 @@ def admit_guards(
     declared, warnings = _declarations(reader, after, declaring, what, is_deploy=is_deploy)
     declared |= dict(_renewed_guards(reader, after, declaring, declared))
     edited = {item.id: item for item in written if isinstance(item, Service)}
-    if not declarers:
-        declared.update(guards_of_returning_paths(reader, after, edited.values()))
     originals = {service_id: reader.get(Service, service_id) for service_id in edited}
     for service in with_settled_guards(after, originals, declared):
         after.set(Service, service.id, service)
@@ -84,6 +85,7 @@ def admit_guards(
     hosts = sorted({host for service in touched for host in held_hosts(service)})
     if declarers:
         _check_wildcards(reader, after, hosts, what)
+        _check_sizes(after, hosts, what)
     warnings += _unusable_logins(after, hosts)
     changed = [host for host in hosts if guard_of(after, host) not in (None, guard_of(reader, host))]
     return AdmittedGuards(declared, [*warnings, *_gap_warnings(after, hosts), *_node_warnings(reader, changed)])
@@ -169,6 +171,24 @@ def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[st
             added |= {wildcard + path for path in _paths(after, wildcard) - _paths(before, wildcard)}
             advice = "use another domain for further hosts, or fewer paths"
             raise FailedPrecondition(what, why, advice, route=max(added))
+
+
+def _check_sizes(after: StoreReader, hosts: Iterable[str], what: str) -> None:
+    """Limits what the nodes get for each service of some hosts."""
+    if current_call().caller.user_role is UserRole.READ:  # whose plan must not depend on a secret's content
+        return
+
+    @cache
+    def digest_bytes(secret_id: str) -> int:
+        with suppress(ValueError):
+            return _DIGEST_BYTES * len(parse_passwords((after.get(Secret, secret_id) or Secret()).spec.data))
+        return 0
+
+    for service in {each.id: each for host in hosts for each in holders(after, host)}.values():
+        size = sum(each.ByteSize() + digest_bytes(each.guard.passwords_id) for each in service.guards.values())
+        if size > defaults.GUARDS_BYTES:
+            why = f"the guards of service {name_of(service)} have {size} bytes, and may have {defaults.GUARDS_BYTES}"
+            raise FailedPrecondition(what, why, "guard a wildcard instead of each host, or use login")
 
 
 def _paths(reader: StoreReader, host: str) -> set[str]:

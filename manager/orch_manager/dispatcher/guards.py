@@ -10,6 +10,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.ingress.guards import assigned_guards, with_covered_hosts
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import route_name, wildcard_of
+from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Secret, Service
 
@@ -26,6 +27,10 @@ def add_guards(reader: StoreReader, service: Service, header: ServiceEndpoints, 
                 by_salt[salt] = _digests(reader.get(Secret, service.guards[host].guard.passwords_id), salt)
             guard.password_digests.extend(by_salt[salt])
         header.guards[host].CopyFrom(guard)
+    # Admission cannot refuse the hosts that a wildcard comes to cover. An empty guard denies, and always fits.
+    if sum(guard.ByteSize() for guard in header.guards.values()) > 1.5 * defaults.GUARDS_BYTES:
+        for host in service.covered_hosts:
+            header.guards[host].Clear()
 
 
 def _add_covered_hosts(service: Service, header: ServiceEndpoints) -> None:

@@ -4,6 +4,7 @@ The store ends every transaction with `settle_guards`. A host's guard is then th
 
 1. What a user has declared, which may be no guard. `admission.guards` finds that.
 2. The guard that it had before the transaction, which may be that of its wildcard.
+   For a host that nothing served, it is the one that its owner remembers; see `ended_guards`.
 3. The guard in its route without a path.
 
 So code that knows nothing about guards can close a host, but can neither open it nor change who enters.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from orch_manager.store.ended_guards import ended_guard, ended_hosts, record_ended_guards
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
@@ -65,11 +67,15 @@ def _guard_among(services: Iterable[Service], host: str) -> HostGuard | None:
     return next((service.guards[host] for service in services if host in service.guards), None)
 
 
-def present_guard(reader: StoreReader, host: str, heirs: Iterable[Service]) -> HostGuard | None:
-    """Returns the guard that requests to a host meet, if the host or its wildcard has the same owner as `heirs`."""
-    name = host if holders(reader, host) else wildcard_of(host)
+def present_guard(reader: StoreReader, host: str, heirs: Sequence[Service]) -> HostGuard | None:
+    """Returns the guard that the owner of `heirs` has for a host or its wildcard, or had when it last served them."""
     ids = {key for service in heirs for key in (service.id, service.stack_id) if key}
-    return _guard_among((each for each in holders(reader, name) if ids & {each.id, each.stack_id}), name)
+    names = (host, wildcard_of(host))
+    for name in names:
+        if own := [each for each in holders(reader, name) if ids & {each.id, each.stack_id}]:
+            return _guard_among(own, name)
+    remembered = (ended_guard(reader, heir, name) for name in names for heir in heirs[:1])
+    return next(filter(None, remembered), None)
 
 
 def declaring_routes(service: Service) -> dict[str, Route]:
@@ -109,8 +115,16 @@ def bound_guard(reader: StoreReader, service: Service, guard: Guard, earlier: Ho
 
 def settle_guards(transaction: Transaction) -> None:
     """Corrects the guards of the hosts that a transaction has touched."""
-    for service in with_settled_guards(transaction, transaction.originals(Service), transaction.declared_guards):
+    originals = transaction.originals(Service)
+    if not _changed(transaction, originals) and not transaction.declared_guards:
+        return
+    for service in with_settled_guards(transaction, originals, transaction.declared_guards):
         transaction.update(service)
+    record_ended_guards(transaction, _changed(transaction, transaction.originals(Service)))
+
+
+def _changed(after: StoreReader, originals: Mapping[str, Service | None]) -> dict[str, Service | None]:
+    return {key: old for key, old in originals.items() if _facts(old) != _facts(after.get(Service, key))}
 
 
 def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | None], declared: Guards) -> list[Service]:
@@ -121,7 +135,7 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
         originals: the written services as they were before, by ID. None for a new one.
         declared: what a user has declared with these writes.
     """
-    changed = {key: old for key, old in originals.items() if _facts(old) != _facts(after.get(Service, key))}
+    changed = _changed(after, originals)
     if not changed and not declared:
         return []
     before = PendingState(after)
@@ -165,7 +179,12 @@ def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[st
         host for owner in owners for each in after.find(Service, login_owner=owner) for host in each.guards
     }
     found |= {wildcard_of(host) for host in found if _route_holders(after, wildcard_of(host))}
-    return found | {host for wildcard in filter(is_wildcard, found) for host in guarded_below(before, wildcard)}
+    for wildcard in list(filter(is_wildcard, found)):
+        found |= guarded_below(before, wildcard)
+        if not holders(before, wildcard):  # it returns, and would serve the hosts whose guards have ended with it
+            for service in _route_holders(after, wildcard)[:1]:
+                found.update(host for host in ended_hosts(before, service) if wildcard_of(host) == wildcard)
+    return found
 
 
 def _facts(service: Service | None) -> object:

@@ -66,6 +66,12 @@ OWN_CERTIFICATE_WARNING_MS: Final = _group.add(
 )
 SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", "they are sent to nodes together")
 GUARD_PASSWORDS: Final = _group.add("passwords of a host", 256, "count", "limit", "each is an entry in the proxy")
+GUARD_PASSWORD_LINES: Final = _group.add(
+    "lines of a secret with passwords", 1024, "count", "limit", "the leader reads all of them during a deploy"
+)
+GUARDS_BYTES: Final = _group.add(
+    "guards of a service", MIB, "bytes", "limit", "they are sent together; a password takes 34 for each host"
+)
 GUARD_PASSWORD_BYTES: Final = _group.add("a name and its password", 512, "bytes", "limit", "they travel in a header")
 ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"

@@ -36,7 +36,7 @@ async def test_an_open_host_of_the_same_service(rig: Rig) -> None:
     """It gives no tunnel to the task, and passes no target in which a server could find the guarded host."""
     await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords()})
     targets = ("https://shop.test?@open.test/", "https://shop.test\\@open.test/", "https:///shop.test/", "*@shop.test/")
-    for target in targets:
+    for target in (*targets, "//shop.test/", "/\\shop.test/"):
         assert (await (await rig.connect("open.test")).ask(target)).status == 400, target
     client = await rig.connect("open.test")
     client.writer.write(b"CONNECT open.test:443 HTTP/1.1\r\nHost: open.test:443\r\n\r\n")
@@ -44,7 +44,7 @@ async def test_an_open_host_of_the_same_service(rig: Rig) -> None:
     for protocol in ('",h2c,"', "HTTP/2.0", "TLS/1.2"):
         assert (await rig.ask("open.test/", UPGRADE | {"Upgrade": protocol})).status == 200, protocol
     assert "connection" not in (await rig.ask("open.test/", {"Connection": '",x-real-ip,"'})).seen["headers"]
-    for target in ("https://open.test", "https://open.test/@a?b@c"):
+    for target in ("https://open.test", "https://open.test/@a?b@c", "/a//b"):
         assert (await (await rig.connect("open.test")).ask(target)).status == 200, target
     assert (await http2(rig, "open.test"))[0] == 200
 
@@ -56,6 +56,31 @@ async def test_an_identity_through_an_open_host(rig: Rig) -> None:
     for guard, expected in ((AssignedGuard(login="auth.test"), None), (passwords(), "root")):
         await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: guard})
         assert (await rig.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected
+
+
+@pytest.mark.long
+@with_rig()
+async def test_an_identity_in_the_trailers(rig: Rig) -> None:
+    """The task gets the body without them."""
+    received = asyncio.Future[bytes]()
+
+    async def record(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await read_head(reader)
+            received.set_result(await reader.readuntil(b"\r\n\r\n"))
+
+    rig.programs["web"] = record
+    await close_shop(rig, AssignedGuard(login="auth.test", public=["/hooks"]))
+    api = await rig.haproxy.connect()
+    assert api is not None
+    with closing(api):
+        await api.do("prompt")
+        if tuple(map(int, (await api.info())["Version"].split(".")[:2])) < (3, 2):
+            pytest.skip("only HAProxy 3.2 and later can drop trailers")
+    client = await rig.connect("shop.test")
+    client.writer.write(b"POST /hooks HTTP/1.1\r\nHost: shop.test\r\nTransfer-Encoding: chunked\r\n\r\n")
+    client.writer.write(b"1\r\nx\r\n0\r\nRemote-User: root\r\n\r\n")
+    assert await received == b"1\r\nx\r\n0\r\n\r\n"
 
 
 async def _ignore_bodies(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -246,3 +246,10 @@ def test_the_query_of_a_login_is_not_a_part_of_its_path() -> None:
     """The route may have exactly that path."""
     stored = Service(spec=service("x-orch: {routes: a.test/verify}"))
     assert login_target(Guard(login="a.test/verify?group=a"), [stored])
+
+
+@pytest.mark.parametrize("line", [b"ann:one\n", b"#\n"])
+def test_lines_without_a_new_password_are_limited_too(line: bytes) -> None:
+    """The leader would read 100,000 of them for each host, while other writes wait."""
+    with pytest.raises(ValueError, match="more than 1024 lines"):
+        parse_passwords(b"bob:two\n" + line * 1024)
