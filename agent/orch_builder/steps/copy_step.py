@@ -5,6 +5,7 @@ import posixpath
 import secrets
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from orch_builder.containers.runner import Output
@@ -64,11 +65,19 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     def write(directory: Path, lower: tuple[str, ...], _output: Output) -> None:
         copying.run(plan, LayerWriter(str(directory / "diff"), lower), DEFAULT_UNPACK_LIMITS)
 
+    content_digest = partial(sources.digest, tree, found, attributes)
+    if origin.chain_id and not item.heredocs:  # Hashing a large stage again would be most of a warm build.
+        chmod = job.expanded(state, item, item.flags.get("chmod", ""))
+        paths = [(source.name, source.node.path) for source in found]
+        subject = [paths, item.repeated.get("exclude"), attributes.uid, attributes.gid, chmod]
+        content = job.store.layers.remembered_digest(origin.chain_id, subject, content_digest)
+    else:
+        content = content_digest()
     key = {
         "step": item.keyword,
         "destination": plan.destination,
         "owner": [attributes.uid, attributes.gid, item.flags.get("chmod"), "chown" in item.flags],
-        "content": sources.digest(tree, found, attributes),
+        "content": content,
         "how": [plan.parents, [source.unpack for source in found]],
     }
     return PreparedStep(key, write, has_client_times=origin.is_context)

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+import msgspec
+
 from orch_images import digests, files
 from orch_images.digests import ByteSource, HashingReader
 from orch_images.errors import ArchiveRefused, DigestMismatch, StoreCorrupt
@@ -31,6 +33,8 @@ from orch_support.state_files import sync_directory, write_file
 _NAME_CHARACTERS = 13  # 65 bits in base 32; `get` detects collisions
 _DESCRIPTION = "layer.json"
 _TREE = "diff"
+_DIGESTS = "digests.json"
+_DIGESTS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +166,22 @@ class LayerStore:
         """Replaces the description of a stored layer."""
         path = self._directory(layer.chain_id) / _DESCRIPTION
         write_file(path, json.dumps(asdict(layer)).encode(), durable=self._durable)
+
+    def remembered_digest(self, chain_id: str, subject: object, compute: Callable[[], str]) -> str:
+        """Returns a digest of files in the chain that ends with a layer. They never change, so it is computed once.
+
+        `subject` is a JSON value with everything else that the digest depends on. The latest digests are kept.
+        """
+        path = self._directory(chain_id) / _DIGESTS
+        key = digests.of_bytes(json.dumps(subject).encode())
+        try:
+            known = msgspec.json.decode(path.read_bytes(), type=dict[str, str])
+        except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
+            known = {}
+        if key not in known:
+            known[key] = compute()
+            write_file(path, json.dumps(dict(list(known.items())[-_DIGESTS_MAX:])).encode(), durable=False)
+        return known[key]
 
     def write(self, chain_id: str, write: Callable[[bytes], object]) -> None:
         """Streams a layer's tar to `write`: the original if it was recorded, and a newly packed one otherwise.

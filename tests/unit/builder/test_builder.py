@@ -11,6 +11,7 @@ import pytest
 from building import DirectoryBuilder
 from orch_builder.containers.runner import Output, StepCommand
 from orch_builder.errors import BuildError, DockerfileError
+from orch_builder.inputs import sources
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
@@ -240,6 +241,30 @@ COPY --from=other:1 /from-image /
     assert "FROM_ONE=1" in project.build(dockerfile, target="two").config.env
     with pytest.raises(DockerfileError, match="no stage 'tow'; choose one of one, unneeded, two, final"):
         project.build(dockerfile, target="tow")
+
+
+def test_the_files_of_a_stage_are_hashed_once(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each form of COPY --from has its own digest, and a damaged record is replaced."""
+    project.write(d__a="A", d__b="B")
+    start = "FROM scratch AS one\nCOPY d /d\nFROM scratch\nARG MODE\nCOPY --from=one"
+    for form, names in {"/d": "ab", "/d/a": "a", "/d/b": "b", "--exclude=a /d": "b", "--exclude=b /d": "a"}.items():
+        assert project.paths(project.build(f"{start} {form} /\n")) == [f"/{name}" for name in names]
+    for mode in ("600", "700"):
+        info = project.build(f"{start} --chmod=$MODE /d /\n", build_args={"MODE": mode})
+        assert stat.S_IMODE(project.node(info, "/a").status.st_mode) == int(mode, 8)
+    [record] = project.store.root.glob("layers/*/digests.json")
+    record.write_text("[")
+    project.build(f"{start} /d /\n")
+    hashed: list[str] = []
+    file_digest = sources._file_digest
+
+    def noting(node: Node) -> str:
+        hashed.append(node.source)
+        return file_digest(node)
+
+    monkeypatch.setattr(sources, "_file_digest", noting)
+    project.build(f"{start} /d /\n")
+    assert hashed == [str(project.directory / "d" / name) for name in "ab"]
 
 
 def test_cache_depends_on_content_not_timestamps(project: Project) -> None:
