@@ -2534,8 +2534,11 @@ class ImageBuildCall(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PUSHES_FIELD_NUMBER: _builtins.int
     CACHES_FIELD_NUMBER: _builtins.int
+    IS_AUTOMATIC_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The image's first tag, for the audit log only."""
+    is_automatic: _builtins.bool
+    """The client has chosen the node, not the user. The image gets no name there, and the node gains no trust."""
     @_builtins.property
     def registries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The registries that the build uses. A worker gets the cluster's credentials for these only."""
@@ -2555,10 +2558,11 @@ class ImageBuildCall(_message.Message):
         name: _builtins.str = ...,
         pushes: _abc.Iterable[_builtins.str] | None = ...,
         caches: _abc.Iterable[_builtins.str] | None = ...,
+        is_automatic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caches", b"caches", "name", b"name", "pushes", b"pushes", "registries", b"registries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caches", b"caches", "is_automatic", b"is_automatic", "name", b"name", "pushes", b"pushes", "registries", b"registries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

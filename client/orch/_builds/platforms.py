@@ -14,11 +14,11 @@ from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
 from orch._objects import Objects, require_lists
 from orch_model.builds.events import BuildEvent, BuildEventKind
-from orch_model.builds.spec import Build, BuildResult, PlatformRun
+from orch_model.builds.spec import IMAGE, Build, BuildResult, PlatformRun
 from orch_model.images.platforms import ImagePlatform, can_run, has_variant
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_PAUSE
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.errors import InvalidArgument
 
 _OLD_NODE = "the node's version of orch does not push from builds"
 
@@ -34,22 +34,25 @@ async def build_and_push(
     platforms: Sequence[ImagePlatform | None] = [None]
     if build.push and build.platforms:
         platforms = _distinct_platforms(build)
-    nodes = await _usable_nodes(connection) if any(platforms) and not node else []
+    is_placed = any(platforms) and not node
+    is_only_in_registry = is_placed or len(platforms) > 1
+    # A base that is given by its ID is on the usual node, and no other can pull it.
+    has_local_base = any(value.startswith(f"{IMAGE}sha256:") for value in build.named.values())
+    nodes = await _usable_nodes(connection) if is_placed and not has_local_base else []
     progress = _Progress(on_event)
     result = BuildResult("")
     for platform in platforms:
         run = replace(build, platforms=[str(platform)]) if platform else build
-        if len(platforms) > 1:
+        if is_only_in_registry:
             run = PlatformRun(**vars(run), earlier=result.manifests or {}, is_last=platform == platforms[-1])
+        if len(platforms) > 1:
             progress.start_run(str(platform))
         chosen = choose_node(nodes, platform) if platform else None
         if chosen:
             await progress.say(BuildEventKind.NOTE, f"building {platform} on {chosen.description.hostname}")
         request = await encode_request(run, source, progress=on_event is not None)
-        result = await run_through_manager(connection, chosen.id if chosen else node, request, source, progress.show)
-        if result.manifests is None and build.push:
-            raise FailedPrecondition(what, _OLD_NODE, "upgrade it, or choose another with orch build --node")
-        if result.manifests is None:
+        result = await run_through_manager(connection, chosen or node, request, source, progress.show)
+        if result.manifests is None:  # an old node refuses a push, but ignores a cache
             await progress.say(BuildEventKind.WARNING, f"cannot write the cache: {_OLD_NODE}; upgrade it")
     return result
 

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import stat
 from base64 import b64encode
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -31,9 +31,13 @@ class ClientSession:
         request: the result of `encode_request`. The session takes the listings out of it once they are sent.
         source: supplies what the node asks for.
         on_event: receives the progress.
+        logins: the only registries whose logins the node may get, or None for all.
     """
 
-    def __init__(self, request: dict[str, Any], source: BuildSource, on_event: OnEvent) -> None:
+    def __init__(
+        self, request: dict[str, Any], source: BuildSource, on_event: OnEvent, logins: Collection[str] | None = None
+    ) -> None:
+        self._logins = logins
         self._request = request
         self._source = source
         self._on_event = on_event
@@ -143,7 +147,8 @@ class ClientSession:
                 secret = await self._source.secret(name)
                 return None if secret is None else b64encode(secret).decode()
             case [protocol.LOGIN, str(registry)]:
-                login = await self._source.login(registry)
+                is_permitted = self._logins is None or registry in self._logins
+                login = await self._source.login(registry) if is_permitted else None
                 return None if login is None else [login.username, login.password, login.identity_token]
             case [protocol.AGENT, str(name)]:
                 return await self._source.has_agent(name)

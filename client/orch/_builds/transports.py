@@ -24,6 +24,8 @@ from orch_model.builds.events import BuildEvent
 from orch_model.builds.session import PART_BYTES, SOCKET_NAME
 from orch_model.builds.spec import Build, BuildResult
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall
+from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import Cancelled, OrchError
 
 _OUTCOME_WAIT_S: Final = 2.0
@@ -92,13 +94,22 @@ async def run_on_socket(
 
 
 async def run_through_manager(
-    connection: Connection, node: str, request: dict[str, Any], source: BuildSource, on_event: OnEvent
+    connection: Connection, node: str | Node, request: dict[str, Any], source: BuildSource, on_event: OnEvent
 ) -> BuildResult:
-    """Runs a request on a node, by default the manager's."""
+    """Runs a request on a node, by default the manager's.
+
+    `node` is the name or ID that the user has given, or else a node that the client has chosen. Such a worker is not
+    trusted: it may assign no names, and gets only the logins for the registries that the request names.
+    """
     pushes = request.get("push", ())
     name = next(iter(request["names"] or pushes), "")
     registries = await asyncio.to_thread(used_registries, request)
     call = ImageBuildCall(name=name, registries=registries, pushes=pushes, caches=request.get("cache_to", ()))
+    logins = None
+    if isinstance(node, Node):
+        call.is_automatic = True
+        logins = None if node.role == NODE_ROLE_MANAGER else registries
+        node = node.id
     async with node_stream(connection, RelayCall(image_build=call), f"build the image {name}".rstrip(), node) as stream:
         has_ended = False
 
@@ -124,7 +135,7 @@ async def run_through_manager(
                         pass
 
         try:
-            result = await ClientSession(request, source, on_event).run(read, write)
+            result = await ClientSession(request, source, on_event, logins).run(read, write)
         except OrchError:
             await await_outcome()
             raise

@@ -118,7 +118,7 @@ PushedManifests = Mapping[str, Sequence[object]]
 
 @dataclass(frozen=True, kw_only=True)
 class PlatformRun(Build):
-    """The build of one platform among several. It pushes by digest."""
+    """The build of one platform of an image that only a registry keeps. It pushes by digest."""
 
     #: What the earlier runs have pushed.
     earlier: PushedManifests
@@ -127,7 +127,7 @@ class PlatformRun(Build):
 
     @property
     def options(self) -> dict[str, object]:
-        """Also takes away the image's local names, which stand for the index."""
+        """Also takes away the image's local names, which stand for what is in the registry."""
         return {**super().options, "names": [], "earlier": self.earlier, "is_last": self.is_last}
 
 

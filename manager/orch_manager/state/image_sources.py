@@ -25,6 +25,8 @@ _ENTRIES_MAX: Final = 256
 
 async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
     """Records the image names that a user's call authorises a worker to assign."""
+    if call.image_build.is_automatic:
+        return
     if call.HasField("image_build") or call.HasField("image_load"):
         entry = call.team + _ANY  # only the node sees the names
     elif call.team:

@@ -12,7 +12,6 @@ from orch import (
     BuildListing,
     BuildResult,
     BuildSource,
-    FailedPrecondition,
     InvalidArgument,
 )
 from orch._builds import platforms
@@ -52,9 +51,11 @@ class Cluster:
     async def info(self) -> Any:
         return self
 
-    async def run(self, node_id: str, request: dict[str, Any], _source: BuildSource, on_event: Any) -> BuildResult:
+    async def run(
+        self, chosen: str | Node, request: dict[str, Any], _source: BuildSource, on_event: Any
+    ) -> BuildResult:
         self.version = request["version"]
-        self.runs.append((node_id, {key: request.get(key) for key in FIELDS}))
+        self.runs.append((chosen if isinstance(chosen, str) else chosen.id, {key: request.get(key) for key in FIELDS}))
         await on_event(BuildEvent(BuildEventKind.STARTED, 1, "[1/1] FROM scratch"))
         await on_event(BuildEvent(BuildEventKind.STARTED, 2, "exporting to image"))
         return BuildResult("id", f"digest {len(self.runs)}", None if self.is_old else {"a/b": [len(self.runs)]})
@@ -107,12 +108,25 @@ def test_the_runs_form_one_build(cluster: Cluster) -> None:
     ]
 
 
-def test_a_node_that_ignores_the_push_is_noticed(cluster: Cluster) -> None:
-    """A node of 0.1.0 refuses version 2, and ignores a cache. Success without a push is an error or a warning."""
+def test_only_a_named_node_names_the_image(cluster: Cluster) -> None:
+    """Nobody looks for it on a node that the client has chosen."""
+    cluster.build("arm64")
+    cluster.build("arm64", node="mine")
+    assert [options["names"] for _, options in cluster.runs] == [[], ["a/b"]]
+
+
+def test_a_base_without_a_name_keeps_the_build_on_the_usual_node(cluster: Cluster) -> None:
+    """That is how bake passes on a target that it does not push."""
+    cluster.build("arm64", named={"base": "docker-image://sha256:1"})
+    cluster.build("arm64", named={"base": "docker-image://a/base@sha256:1"})
+    assert [node_id for node_id, _ in cluster.runs] == ["", "pi"]
+
+
+def test_a_node_that_ignores_the_cache_is_noticed(cluster: Cluster) -> None:
+    """A node of 0.1.0 refuses the version of a push, but builds without writing a cache."""
+    cluster.build("amd64")
+    assert cluster.version == 2
     cluster.is_old = True
-    with pytest.raises(FailedPrecondition, match="upgrade"):
-        cluster.build("amd64", "arm64")
-    assert (len(cluster.runs), cluster.version) == (1, 2)
     cluster.build(push=False, cache_to=["a/cache"])
     assert (cluster.events[-1].kind, cluster.version) == (BuildEventKind.WARNING, 1)
 
