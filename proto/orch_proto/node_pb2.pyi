@@ -314,17 +314,21 @@ class ImageRemoveCall(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    KEEP_IMAGE_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     force: _builtins.bool
+    keep_image: _builtins.bool
+    """Remove only the name, even if it is the image's last. A node of 0.1.0 then deletes an unused image."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         force: _builtins.bool = ...,
+        keep_image: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_image", b"keep_image", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

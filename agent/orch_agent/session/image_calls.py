@@ -84,7 +84,8 @@ class ImageCalls:
 
     def remove(self, call: calls.ImageRemoveCall) -> calls.ImageRemoveResult:
         """Untags or deletes an image; see `ImageStore.remove`."""
-        removal = self._store.remove(call.reference, in_use=self._in_use.images(), force=call.force)
+        kept = {self._store.resolve(call.reference).id} if call.keep_image else self._in_use.images()
+        removal = self._store.remove(call.reference, in_use=kept, force=call.force or call.keep_image)
         deleted = [removal.deleted_id] if removal.deleted_id else []
         return calls.ImageRemoveResult(untagged=removal.untagged, deleted=deleted)
 

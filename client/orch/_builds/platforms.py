@@ -12,13 +12,16 @@ from orch._builds.source import BuildSource
 from orch._builds.transports import run_through_manager
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
+from orch._node_calls import ask_nodes
 from orch._objects import Objects, require_lists
+from orch_model.access.image_scope import tagged_name
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import IMAGE, Build, BuildResult, PlatformRun
 from orch_model.images.platforms import ImagePlatform, can_run, has_variant
+from orch_proto.node_pb2 import ImageRemoveCall, NodeCall
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_PAUSE
-from orch_rpc.errors import InvalidArgument
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError
 
 _OLD_NODE = "the node's version of orch does not push from builds"
 
@@ -54,7 +57,28 @@ async def build_and_push(
         result = await run_through_manager(connection, chosen or node, request, source, progress.show)
         if result.manifests is None:  # an old node refuses a push, but ignores a cache
             await progress.say(BuildEventKind.WARNING, f"cannot write the cache: {_OLD_NODE}; upgrade it")
+    if is_only_in_registry:
+        for name in build.names:
+            await _remove_stale_name(connection, name, progress)
     return result
+
+
+async def _remove_stale_name(connection: Connection, name: str, progress: _Progress) -> None:
+    """Takes a pushed name from the nodes' older images, which a deploy would prefer to the registry's."""
+    call = NodeCall(image_remove=ImageRemoveCall(reference=tagged_name(name), keep_image=True))
+    try:
+        responses = await ask_nodes(connection, call, f"remove the name {name}")
+    except OrchError as error:
+        failures = {"a node": error.why or error.what}
+    else:
+        failures = {
+            each.node_hostname: each.result.error.message.partition("\n")[0]
+            for each in responses
+            if each.result.HasField("error") and each.result.error.code != NotFound.code.name
+        }
+    for node, why in failures.items():
+        advice = f"before you deploy it, run: orch image rm --force {name}"
+        await progress.say(BuildEventKind.WARNING, f"{node} may still have an older {name} ({why}); {advice}")
 
 
 def choose_node(nodes: Sequence[Node], platform: ImagePlatform) -> Node | None:

@@ -15,6 +15,7 @@ from orch import (
     InvalidArgument,
 )
 from orch._builds import platforms
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
@@ -42,6 +43,7 @@ class Cluster:
         self.nodes = [node("another", "amd64", "v3"), node("usual", "amd64"), node("pi", "arm64")]
         self.runs: list[tuple[str, dict[str, object]]] = []
         self.events: list[BuildEvent] = []
+        self.responses: list[NodeResponse] = []
         self.is_old = False
         self.version = 0
 
@@ -50,6 +52,9 @@ class Cluster:
 
     async def info(self) -> Any:
         return self
+
+    async def ask(self, *_: object) -> Any:
+        return self.responses
 
     async def run(
         self, chosen: str | Node, request: dict[str, Any], _source: BuildSource, on_event: Any
@@ -71,6 +76,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     for handle in ("Objects", "ClusterHandle"):
         monkeypatch.setattr(platforms, handle, lambda connection, *_: connection)
     monkeypatch.setattr(platforms, "run_through_manager", Cluster.run)
+    monkeypatch.setattr(platforms, "ask_nodes", Cluster.ask)
     return Cluster()
 
 
@@ -129,6 +135,15 @@ def test_a_node_that_ignores_the_cache_is_noticed(cluster: Cluster) -> None:
     cluster.is_old = True
     cluster.build(push=False, cache_to=["a/cache"])
     assert (cluster.events[-1].kind, cluster.version) == (BuildEventKind.WARNING, 1)
+
+
+def test_a_stale_name_that_stays_is_reported(cluster: Cluster) -> None:
+    """A node that never had the name is not."""
+    for name, code in (("usual", "NOT_FOUND"), ("pi", "UNAVAILABLE")):
+        cluster.responses.append(NodeResponse(node_hostname=name, result={"error": {"code": code, "message": "no"}}))
+    cluster.build("arm64")
+    (warning,) = (event.text for event in cluster.events if event.kind is BuildEventKind.WARNING)
+    assert warning.startswith("pi may still have an older a/b (no)")
 
 
 def test_invalid_pushes_start_no_run(cluster: Cluster) -> None:
