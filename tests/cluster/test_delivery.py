@@ -147,6 +147,11 @@ secrets: {{note: {{file: {tmp_path}/note}}}}
         separate_stores.deploy("layered", text)
         separate_stores.orch("cp", "layered_app:/note", str(tmp_path / "copy"))
         assert (tmp_path / "copy").read_text() == note
+    (tmp_path / "note").write_text("three")
+    separate_stores.orch("build", "-t", "localhost:1/base", str(tmp_path))
+    separate_stores.deploy("layered", text.replace("pull_policy: build, ", ""))
+    separate_stores.orch("cp", "layered_app:/note", str(tmp_path / "copy"))
+    assert (tmp_path / "copy").read_text() == "three"
     assert separate_stores.orch("secret", "ls", "-q").stdout == ""
     (tmp_path / "note").unlink()
     separate_stores.deploy("layered", text.replace("pull_policy: build, ", ""))

@@ -320,10 +320,10 @@ class Images:
         always: bool = False,
         on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
     ) -> None:
-        """Builds the images that no trusted node has and all that build on them, and delivers them.
+        """Builds the images that no trusted node has or whose base has changed, and all that build on them.
 
         Each build follows those whose images its Dockerfile or its named contexts use, and gets exactly their images.
-        A failed delivery is not an error, because the node fetches the image when a task needs it.
+        Each image is then delivered. If that fails, the node fetches it when a task needs it.
 
         Args:
             builds: the builds, for example those of a stack file. If several name the same image, the first wins.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from orch._builds.local_source import local_source, require_secrets
@@ -16,7 +16,7 @@ from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile.parser import parse
 from orch_model.builds.errors import DockerfileError
 from orch_model.builds.events import BuildEvent
-from orch_model.builds.order import OrderedBuild, order_builds, used_images
+from orch_model.builds.order import OrderedBuild, base_label, order_builds, used_images
 from orch_model.builds.spec import Build, BuildResult, is_remote
 from orch_model.images.references import unambiguous
 from orch_proto.node_pb2 import ImageSummary
@@ -45,6 +45,11 @@ async def plan_builds(connection: Connection, builds: Sequence[Build], *, always
     others = [build.image for build in distinct if build.image not in wanted]
     found = await asyncio.gather(*(_current_image(connection, image) for image in others))
     wanted.update(image for image, current in zip(others, found, strict=True) if current is None)
+    existing = {image: current for image, current in zip(others, found, strict=True) if current}
+    for image in existing:
+        if base := _changed_base(image, existing):
+            connection.on_notice(Notice(f"{image} is out of date", f"it was built on an earlier {base}"))
+            wanted.add(image)
     uses = await _read_uses(connection, distinct, wanted) if wanted and len(distinct) > 1 else {}
     ordered, broken = order_builds(distinct, uses, wanted)
     for image, base in broken:
@@ -65,22 +70,36 @@ async def run_builds(
     """Builds and delivers what `plan_builds` has returned. `run` is `Images.build`."""
     report = on_progress or (lambda _progress: None)
     image_ids: dict[str, str] = {}
+    pins: dict[str, str] = {}
     existing = {base for each in builds for base in each.bases.values()} - {each.build.image for each in builds}
     for base in sorted(existing):
         current = await _current_image(connection, base)
+        if current is None:
+            continue
+        image_ids[base] = current.id
         # No registry has an image without a digest, and the node that builds may lack it or have an older one.
-        if current and not any("@" in name for name in current.references):
-            image_ids[base] = current.id
+        if not any("@" in name for name in current.references):
+            pins[base] = current.id
             await deliver(connection, base, current.id, "", report)
     for each in builds:
         build = each.build
+        labels = {base_label(build.image, base): image_ids[base] for base in each.bases.values() if base in image_ids}
         report(BuildStatus(build, has_ended=False))
         try:
-            result = await run(each.pinned(image_ids), on_event=on_progress)
+            result = await run(replace(each.pinned(pins), labels={**build.labels, **labels}), on_event=on_progress)
         finally:
             report(BuildStatus(build, has_ended=True))
-        image_ids[build.image] = result.image_id
+        image_ids[build.image] = pins[build.image] = result.image_id
         await deliver(connection, build.image, result.image_id, "", report)
+
+
+def _changed_base(image: str, existing: Mapping[str, ImageSummary]) -> str:
+    """Returns a name that had another ID when a deploy built `image` on it, or an empty string."""
+    labels = existing[image].labels
+    for base, current in existing.items():
+        if labels.get(base_label(image, base), current.id) != current.id:
+            return base
+    return ""
 
 
 async def _current_image(connection: Connection, name: str) -> ImageSummary | None:

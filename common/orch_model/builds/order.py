@@ -33,6 +33,11 @@ class OrderedBuild:
         return replace(self.build, named={**self.build.named, **pins})
 
 
+def base_label(image: str, base: str) -> str:
+    """Returns the label in which an image records the ID of a base. It names both, because images inherit labels."""
+    return f"orch.base/{tagged_name(image)}/{tagged_name(base)}"
+
+
 def used_images(build: Build, dockerfile: Dockerfile) -> dict[str, str]:
     """Returns the images that a build uses, each by the named context that stands for it, or could do so.
 

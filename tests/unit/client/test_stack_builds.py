@@ -73,6 +73,19 @@ def test_an_existing_base_is_pinned_too(tmp_path: Path) -> None:
     assert built(fake) == [("shop_app:latest", PINNED)]
 
 
+def test_an_image_on_an_earlier_base_is_built_once_more(tmp_path: Path) -> None:
+    """A deploy that failed after the base, or ``orch build``, has left it behind."""
+    text = SECRET.replace(", secrets: [token]", "").partition("secrets:")[0]
+    fake = FakeControl()
+    build(tmp_path, text, fake)
+    fake.built.clear()
+    assert build(tmp_path, text, fake) == []
+    fake.image_ids["shop_base:latest"] = "sha256:2"
+    assert build(tmp_path, text, fake) == ["shop_app:latest is out of date"]
+    assert build(tmp_path, text, fake) == []
+    assert built(fake) == [("shop_app:latest", {"shop_base": "sha256:2"})]
+
+
 def test_only_a_needed_dockerfile_must_be_usable(tmp_path: Path) -> None:
     """It is refused before anything is built. An existing image without sources causes a warning."""
     text = "services: {a: {build: {dockerfile_inline: FROM scratch}}, b: {build: gone}}"
