@@ -17,6 +17,10 @@ from orch_gateway.docker.routing import ApiRequest
 from orch_model.access.image_scope import tagged_name
 from orch_rpc.callers import share_of
 
+#: The requests that buildx may make about a name that its build has pushed, with the Unix time of that push in ms.
+#: A key is ``push`` or ``inspect``, and the name with its tag.
+Repeats = dict[tuple[str, str], int]
+
 
 class BuildxClient:
     """A user or a service with connections from buildx."""
@@ -24,26 +28,27 @@ class BuildxClient:
     def __init__(self) -> None:
         self.limits = ClientLimits()
         self._sessions: dict[str, BuildxSession] = {}
-        self._pushed: dict[int, set[str]] = {}
+        self._pushed: dict[int, Repeats] = {}
         self._session_opened = asyncio.Condition()
 
     @contextmanager
-    def noting_pushes(self) -> Iterator[set[str]]:
-        """Yields a set for the names that a connection's builds have put in a registry, but not on this node."""
-        names: set[str] = set()
+    def noting_pushes(self) -> Iterator[Repeats]:
+        """Yields a record for the names that a connection's builds have put in a registry, but not on this node."""
+        names: Repeats = {}
         self._pushed[id(names)] = names
         try:
             yield names
         finally:
             del self._pushed[id(names)]
 
-    def has_just_pushed(self, name: str) -> bool:
-        """Returns whether a buildx that is still connected has had such a name pushed.
+    def take_repeat(self, action: str, name: str) -> int:
+        """Returns when a buildx that is still connected has had such a name pushed, or 0. Each action gets it once.
 
-        Before 0.25, it then pushes and inspects the name itself. That would fail, or overwrite the new image with an
-        old one of this node.
+        Before 0.25, buildx then pushes and inspects the name itself. That would fail, or overwrite the new image with
+        an old one of this node.
         """
-        return any(tagged_name(name) in names for names in self._pushed.values())
+        key = (action, tagged_name(name))
+        return next((repeats.pop(key) for repeats in self._pushed.values() if key in repeats), 0)
 
     async def hold_session(self, headers: Mapping[str, str], tunnel: tunnels.Tunnel) -> None:
         """Offers a session to this client's builds until it ends.

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from orch import Denial, InvalidArgument, NotFound, OrchError, PermissionDenied, Unimplemented, UserRole
 from orch_gateway.backend import Backend
-from orch_gateway.docker.buildx.clients import BuildxClient
+from orch_gateway.docker.buildx.clients import BuildxClient, Repeats
 from orch_gateway.docker.buildx.jobs import Job
 from orch_gateway.docker.buildx.limits import waiting_for
 from orch_gateway.docker.buildx.options import unsupported
@@ -63,7 +63,7 @@ class _Method:
 class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs are generic
     """Serves one connection with the rights of its client. `pushed` comes from `BuildxClient.noting_pushes`."""
 
-    def __init__(self, backend: Backend, client: BuildxClient, pushed: set[str]) -> None:
+    def __init__(self, backend: Backend, client: BuildxClient, pushed: Repeats) -> None:
         self._pushed = pushed
         self._backend = backend
         self._client = client

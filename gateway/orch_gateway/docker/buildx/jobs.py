@@ -10,7 +10,7 @@ from contextlib import closing
 
 from orch import AlreadyExists, Build, BuildResult, FailedPrecondition
 from orch_gateway.backend import Backend
-from orch_gateway.docker.buildx.clients import BuildxClient
+from orch_gateway.docker.buildx.clients import BuildxClient, Repeats
 from orch_gateway.docker.buildx.limits import waiting_for
 from orch_gateway.docker.buildx.options import IMAGE_CONFIG, translate, unsupported
 from orch_gateway.docker.buildx.progress import JobProgress
@@ -19,12 +19,13 @@ from orch_model.access.image_scope import tagged_name
 from orch_model.builds.spec import IMAGE
 from orch_proto import buildkit_pb2 as buildkit
 from orch_proto import defaults
+from orch_support.clock import now_unix_ms
 
 
 class Job:
     """The state that the calls of one job share. They arrive in any order."""
 
-    def __init__(self, backend: Backend, client: BuildxClient, pushed: set[str]) -> None:
+    def __init__(self, backend: Backend, client: BuildxClient, pushed: Repeats) -> None:
         self._pushed = pushed
         self._backend = backend
         self._client = client
@@ -99,8 +100,14 @@ class Job:
         reference = result.image_id
         if _runs_anywhere(build):
             reference = f"{build.tags[0]}@{result.digest}"
-            self._pushed.update(map(tagged_name, build.tags))
+            self._expect_repeats(build)
         return buildkit.FrontendSolveResponse(result=_result(reference))
+
+    def _expect_repeats(self, build: Build) -> None:
+        # No request has the version of buildx, but only those that leave the push to the daemon send this option.
+        if not any("prefer-image-digest" in exporter.attrs for exporter in self._request.exporters):
+            for name in map(tagged_name, build.tags):
+                self._pushed["push", name] = self._pushed["inspect", name] = now_unix_ms()
 
     async def _run(self, build: Build, request: buildkit.FrontendSolveRequest) -> BuildResult:
         backend, client = self._backend, self._client

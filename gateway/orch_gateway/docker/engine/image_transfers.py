@@ -14,6 +14,7 @@ from aiohttp import web
 from orch import (
     FailedPrecondition,
     InvalidArgument,
+    NotFound,
     OrchError,
     TransferProgress,
     Unauthenticated,
@@ -133,7 +134,7 @@ async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
 async def push_image(request: ApiRequest) -> web.StreamResponse:
     """Pushes one tag, or all tags of a repository."""
     reference = with_tag(request.reference, request.text("tag"))
-    if buildx_client(request).has_just_pushed(reference):
+    if await _is_repeated_by_buildx(request, reference):
         return web.json_response({"status": f"the build has pushed {reference} already"})
     names = await _local_names(request, reference)
     images = request.backend.client.images
@@ -147,6 +148,18 @@ async def push_image(request: ApiRequest) -> web.StreamResponse:
                     yield message
 
     return await stream_json(request, push_all())
+
+
+async def _is_repeated_by_buildx(request: ApiRequest, reference: str) -> bool:
+    """Returns whether a push only repeats that of a build. It does not if an image has got the name since."""
+    pushed_at_ms = 0 if _is_repository(reference) else buildx_client(request).take_repeat("push", reference)
+    if not pushed_at_ms:
+        return False
+    try:
+        found = await find_image(request.backend, reference)
+    except NotFound:
+        return True
+    return found.image.tagged_at_unix_ms < pushed_at_ms
 
 
 async def _progress(

@@ -100,7 +100,7 @@ async def inspect_image(request: ApiRequest) -> web.Response:
     try:
         found = await find_image(request.backend, request.reference)
     except NotFound:
-        if not buildx_client(request).has_just_pushed(request.reference):
+        if not buildx_client(request).take_repeat("inspect", request.reference):
             raise
         return web.json_response({"RepoTags": [request.reference], "RepoDigests": []})
     return web.json_response(image_document(found, request.version))
