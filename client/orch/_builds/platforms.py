@@ -21,7 +21,7 @@ from orch_model.images.platforms import ImagePlatform, can_run, has_variant
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_PAUSE
-from orch_rpc.errors import InvalidArgument, NotFound, OrchError
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable
 
 _OLD_NODE = "the node's version of orch does not push from builds"
 
@@ -79,6 +79,18 @@ async def _remove_stale_name(connection: Connection, name: str, progress: _Progr
     for node, why in failures.items():
         advice = f"before you deploy it, run: orch image rm --force {name}"
         await progress.say(BuildEventKind.WARNING, f"{node} may still have an older {name} ({why}); {advice}")
+
+
+async def without_unwritable_caches(connection: Connection, build: Build, on_event: OnEvent) -> Build:
+    """Drops `Build.cache_to` with a warning if no leader can relay the build, so that the local builder runs it."""
+    try:
+        await ClusterHandle(connection).get()
+    except (OutcomeUnknown, Unavailable) as error:
+        for name in build.cache_to:
+            text = f"cannot write the cache {name}: {error.why or error.what}"
+            await _Progress(on_event).say(BuildEventKind.WARNING, text)
+        return replace(build, cache_to=())
+    return build
 
 
 def choose_node(nodes: Sequence[Node], platform: ImagePlatform) -> Node | None:

@@ -16,7 +16,7 @@ from orch._builds.request import encode_request
 from orch._builds.session import ClientSession, OnEvent
 from orch._builds.source import BuildSource
 from orch._builds.used_registries import used_registries
-from orch._connection.connection import Connection
+from orch._connection.connection import Connection, check_socket
 from orch._connection.contexts import Context
 from orch._connection.targets import find_target
 from orch._node_stream import node_stream
@@ -48,10 +48,8 @@ async def build_locally(
     Raises:
         OrchError: as in `Images.build`.
     """
-    target = find_target(host)
-    # A worker cannot write a cache, but that must not fail its build.
-    has_manager = isinstance(target, str) and await asyncio.to_thread(os.path.exists, target)
-    if build.push or (build.cache_to and has_manager):
+    # A node without a manager cannot write a cache, but that must not fail its build.
+    if build.push or (build.cache_to and _has_manager(host)):
         return None
     builder = connect_builder(host)
     if builder is None:
@@ -60,6 +58,18 @@ async def build_locally(
         async with local_source(build) as source:
             request = await encode_request(build, source, progress=on_event is not None)
             return await run_on_socket(builder, request, source, on_event)
+
+
+def _has_manager(host: str | Context) -> bool:
+    """Returns whether a manager listens on a local socket. One that was killed leaves the socket behind."""
+    target = find_target(host)
+    if not isinstance(target, str):
+        return False
+    try:
+        check_socket(target, "the manager", "")
+    except OrchError:
+        return False
+    return True
 
 
 def connect_builder(host: str | Context) -> socket.socket | None:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import BinaryIO
 
 from orch._builds.local_source import local_source
-from orch._builds.platforms import build_and_push
+from orch._builds.platforms import build_and_push, without_unwritable_caches
 from orch._builds.request import encode_request
 from orch._builds.source import BuildSource
 from orch._builds.transports import connect_builder, run_on_socket, run_through_manager
@@ -295,6 +295,8 @@ class Images:
             Unavailable: the connection to the builder was lost.
         """
         socket = "" if node else self._connection.local_socket
+        if socket and build.cache_to and not build.push:
+            build = await without_unwritable_caches(self._connection, build, on_event)
         async with nullcontext(source) if source else local_source(build) as opened:
             if build.writes_to_registry:
                 return await build_and_push(self._connection, build, opened, node, on_event)
