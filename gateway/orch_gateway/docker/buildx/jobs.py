@@ -8,7 +8,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import closing
 
-from orch import AlreadyExists, Build, BuildResult, FailedPrecondition
+from orch import AlreadyExists, Build, BuildResult, FailedPrecondition, InvalidArgument
 from orch_gateway.backend import Backend
 from orch_gateway.docker.buildx.clients import BuildxClient, Repeats
 from orch_gateway.docker.buildx.limits import waiting_for
@@ -84,6 +84,11 @@ class Job:
         if self._has_started:
             raise AlreadyExists("cannot build the image", "its job has a build already")
         self._has_started = True
+        if len(build.platforms) > 1 and not build.push:  # bake pushes no base that the command does not name
+            what = f"cannot build for {', '.join(build.platforms)} without pushing"
+            why = "a node stores an image for one platform only, even as the base of another target"
+            advice = "add --push; for a base, give it a tag and name it too: docker buildx bake --push BASE TARGET"
+            raise InvalidArgument(what, why, advice)
         if not self._has_output:
             await self.progress.warn("no output was requested, so the image gets no name")
         builds = self._client.limits.builds
