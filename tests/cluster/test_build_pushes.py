@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+import os
+from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
 
 import pytest
 
+import orch
 from cluster.commands import records
 from cluster.node_registry import registry_on_first_node
-from cluster.playground_driver import Playground
+from cluster.playground_driver import Playground, unique_subnet
+from cluster.shared_playgrounds import running_playground
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from unit.images.registries import USER, needs_registry
 
 pytestmark = [pytest.mark.promise, needs_registry]
@@ -63,6 +68,17 @@ def test_several_platforms_are_pushed_and_audited(playground: Playground, host: 
     assert records(playground, f"action=build image {name} and push {name} on {playground.node.hostname}")
 
 
+@pytest.mark.parametrize("platforms", ["linux/arm64,linux/amd64", "linux/amd64"])
+def test_a_push_leaves_no_stale_name(playground: Playground, host: str, tmp_path: Path, platforms: str) -> None:
+    """A deploy would prefer it to the registry. The old image stays, because a rollback may need it."""
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE.format(base="scratch"))
+    name = f"{host}/stale:1"
+    old = playground.orch("build", "--label", "old=1", "-t", name, str(tmp_path)).stdout.strip()
+    playground.orch("build", "--push", "--platform", platforms, "-t", name, str(tmp_path))
+    assert playground.orch("image", "inspect", name, ok=False).status
+    playground.orch("image", "rm", old)
+
+
 def test_a_team_pushes_nothing(playground: Playground, host: str, tmp_path: Path) -> None:
     """As with orch push, not even under its own names. It can read a cache, and writing one is a warning."""
     (tmp_path / "Dockerfile").write_text(DOCKERFILE.format(base="scratch"))
@@ -86,3 +102,64 @@ def test_a_worker_builds_without_writing_the_cache(trio: Playground, tmp_path: P
     name = "localhost:1/cache:1"
     assert f"cannot write the cache {name}" in trio.orch("build", "--cache-to", name, str(tmp_path), node=2).stderr
     assert "on a manager" in trio.orch("build", "--push", "-t", name, str(tmp_path), node=2, ok=False).stderr
+
+
+class _AskedLogins(orch.BuildSource):
+    """Notes the registries whose logins it is asked for. Only the node can tell that the build uses the second."""
+
+    has_credentials = True
+
+    def __init__(self) -> None:
+        self.registries: set[str] = set()
+
+    async def dockerfile(self) -> tuple[str, str]:
+        return "Dockerfile", "FROM scratch\nENV OTHER=localhost:2/other\nCOPY --from=${OTHER} / /\n"
+
+    async def listing(self, _context: str, _paths: object, /) -> orch.BuildListing:
+        return orch.BuildListing()
+
+    async def files(self, _context: str, _positions: object, /) -> AsyncGenerator[bytes]:
+        for chunk in ():
+            yield chunk
+
+    async def login(self, registry: str, /) -> None:
+        self.registries.add(registry)
+
+
+@pytest.mark.long
+def test_a_worker_that_nobody_chose_is_not_trusted(trio: Playground) -> None:
+    """It may not assign names afterwards, and gets logins only for the registries that the client finds."""
+    source = _AskedLogins()
+    build = orch.Build(
+        "", image="localhost:1/a", push=True, platforms=[os.uname().machine], cache_from=["localhost:1/c"]
+    )
+    events: list[orch.BuildEvent] = []
+
+    async def run() -> None:
+        async with orch.connect(f"unix://{trio.node.manager_socket}") as cluster:
+            await cluster.images.build(build, source=source, on_event=events.append)
+
+    def sources() -> list[list[str]]:
+        return [[*each.node.image_sources] for each in trio.objects(OBJECT_KIND_NODE)]
+
+    before = sources()
+    trio.orch("node", "update", "--availability", "pause", trio.node.hostname)
+    try:
+        with pytest.raises(orch.OrchError, match="localhost:2"):
+            asyncio.run(run())
+    finally:
+        trio.orch("node", "update", "--availability", "active", trio.node.hostname)
+    assert events[0].text.endswith(trio.node_layout(2).hostname)
+    assert (sources(), source.registries) == (before, {"localhost:1"})
+
+
+@pytest.mark.long
+def test_a_cache_needs_no_quorum(tmp_path: Path) -> None:
+    """A manager without one builds as it does without ``--cache-to``, and warns."""
+    (context := tmp_path / "app").mkdir()
+    (context / "Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /\n")
+    pair = Playground(f"cache-{os.getpid()}", unique_subnet(3), tmp_path, managers=2)
+    with running_playground(pair):
+        pair.power_off(2)
+        built = pair.orch("build", "--cache-to", "localhost:1/cache:1", str(context))
+    assert "WARNING: cannot write the cache localhost:1/cache:1" in built.stderr
