@@ -210,7 +210,6 @@ def test_platforms_and_the_shared_cache(project: Project, playground: Playground
         project(platforms)
         project(f"tag test:1 {real.host}/multi:1")  # an old buildx pushes the name again, which must not send this
         project(platforms)
-        project(f"rmi {real.host}/multi:1")
         project(f"pull --platform linux/arm64 {real.host}/multi:1")
         assert project(f"inspect -f {{{{.Architecture}}}} {real.host}/multi:1").stdout == "arm64\n"
 
@@ -222,6 +221,45 @@ def test_platforms_and_the_shared_cache(project: Project, playground: Playground
         project("builder prune -f")
         project(f"build --cache-from {real.host}/cache -t bx:1 .")
         assert project.content() == first
+
+
+@needs_registry
+def test_a_push_during_a_bake_is_real(project: Project, playground: Playground) -> None:
+    """Only the push that an old buildx repeats is skipped, although the client stays connected."""
+    with registry_on_first_node(playground) as real:
+        name = f"{real.host}/app:latest"
+        pushed = {"dockerfile-inline": "FROM scratch\nCOPY f /f", "tags": [name], "platforms": ["linux/arm64"]}
+        targets = {
+            "pushed": pushed | {"output": ["type=registry"]},
+            "later": {
+                "dockerfile-inline": "FROM test:1\nRUN echo run$((1+1)); sleep 1000",
+                "contexts": {"first": "target:pushed"},
+            },
+        }
+        project.write("docker-bake.json", json.dumps({"target": targets}))
+        command = [project.docker.program, "buildx", "bake", "--progress=plain", *targets]
+        options = {"env": project.docker.env, "stderr": subprocess.PIPE, "start_new_session": True}
+        with subprocess.Popen(command, text=True, cwd=project.directory, **options) as client:
+            try:
+                assert any("run2" in line for line in client.stderr)
+                project(f"tag test:1 {name}")
+                for arguments in (f"--all-tags {real.host}/app", name):
+                    assert "digest: sha256:" in project(f"push {arguments}").stdout
+            finally:
+                os.killpg(client.pid, signal.SIGKILL)
+        project(f"rmi {name}")
+
+
+@needs_registry
+def test_a_base_for_several_platforms_must_be_pushed(project: Project, playground: Playground) -> None:
+    """No node can hold it. The refusal says so, and its advice works."""
+    with registry_on_first_node(playground) as real:
+        both = {"platforms": ["linux/amd64", "linux/arm64"], "dockerfile-inline": "FROM scratch\nCOPY f /f"}
+        child = {"dockerfile-inline": "FROM base", "contexts": {"base": "target:base"}, "tags": [f"{real.host}/app"]}
+        targets = {"base": both | {"tags": [f"{real.host}/base"]}, "app": both | child}
+        project.write("docker-bake.json", json.dumps({"target": targets}))
+        assert "base of another target" in project.refusal("buildx bake --push app")
+        project("buildx bake --push app base")
 
 
 def test_bake_builds_targets_on_each_other(project: Project) -> None:
@@ -277,10 +315,11 @@ def test_checks_and_policies_are_refused(newest: Project) -> None:
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGKILL])
 def test_cancelling_ends_the_step(project: Project, signal_number: int) -> None:
     """The step's output arrives while it runs, and its process ends with the client."""
-    project.dockerfile(f"RUN echo run$((1+1)); sleep 987 # {project.word}")
+    sleep = f"sleep {1_000_000 + secrets.randbelow(1_000_000_000)}"  # pgrep sees the whole machine
+    project.dockerfile(f"RUN echo run$((1+1)); {sleep}")
 
     def steps() -> list[object]:
-        found = subprocess.run(["pgrep", "-fx", "sleep 987"], capture_output=True, check=False)
+        found = subprocess.run(["pgrep", "-fx", sleep], capture_output=True, check=False)
         return [*found.stdout.split()]
 
     command = [project.docker.program, "build", "-t", "bx:1", project.directory]

@@ -123,12 +123,13 @@ def attack(playground: Playground, api: ApiClient, tmp_path_factory: pytest.Temp
             await scenario(client)
 
     def run(scenario: Callable[[FakeBuildx], Awaitable[None]]) -> None:
+        offset = playground.node.log_file.stat().st_size  # other tests share the log
         with api.connect():  # keeps the gateway running
             api.get("/version")
             gateway = playground.process("gateway")
             asyncio.run(connected(scenario))
             assert gateway.is_alive()
-        log = playground.node.log_file.read_text(errors="replace")
+        log = playground.node.log_file.read_bytes()[offset:].decode(errors="replace")
         assert "orch_gateway/" not in log, log[log.find("Traceback") :][:5000]
         api.request("POST", "/images/prune")
 
@@ -216,9 +217,10 @@ def test_open_jobs_share_a_memory_limit(attack: Any) -> None:
 
 def test_unread_progress_stops_the_build(attack: Any) -> None:
     """The gateway does not collect the output of a step for a client that does not read it."""
+    token = secrets.token_hex(8)  # pgrep sees the whole machine
 
     def step_has_stalled() -> bool:
-        found = subprocess.run(["pgrep", "-f", "yes x* unread$"], capture_output=True, text=True, check=False)
+        found = subprocess.run(["pgrep", "-f", f"yes x* {token}$"], capture_output=True, text=True, check=False)
         counts = [Path(f"/proc/{pid}/io").read_text() for pid in found.stdout.split()]
         samples.append(counts)
         return bool(counts) and samples[-20:] == [counts] * 20
@@ -226,7 +228,8 @@ def test_unread_progress_stops_the_build(attack: Any) -> None:
     samples: list[list[str]] = []
 
     async def scenario(client: FakeBuildx) -> None:
-        building = asyncio.create_task(client.build(dockerfile=b"FROM test:1\nRUN yes %b unread\n" % (b"x" * 1000)))
+        dockerfile = f"FROM test:1\nRUN yes {'x' * 1000} {token}\n"
+        building = asyncio.create_task(client.build(dockerfile=dockerfile.encode()))
         await asyncio.to_thread(wait_for, step_has_stalled, "the step to stall")
         assert not building.done(), building.result()
         building.cancel()
