@@ -126,7 +126,6 @@ class _AskedLogins(orch.BuildSource):
         self.registries.add(registry)
 
 
-@pytest.mark.long
 def test_a_worker_that_nobody_chose_is_not_trusted(trio: Playground) -> None:
     """It may not assign names afterwards, and gets logins only for the registries that the client finds."""
     source = _AskedLogins()
@@ -153,7 +152,6 @@ def test_a_worker_that_nobody_chose_is_not_trusted(trio: Playground) -> None:
     assert (sources(), source.registries) == (before, {"localhost:1"})
 
 
-@pytest.mark.long
 def test_a_cache_needs_no_quorum(tmp_path: Path) -> None:
     """A manager without one builds as it does without ``--cache-to``, and warns."""
     (context := tmp_path / "app").mkdir()
