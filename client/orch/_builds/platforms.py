@@ -12,13 +12,16 @@ from orch._builds.source import BuildSource
 from orch._builds.transports import run_through_manager
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
+from orch._node_calls import ask_nodes
 from orch._objects import Objects, require_lists
+from orch_model.access.image_scope import tagged_name
 from orch_model.builds.events import BuildEvent, BuildEventKind
-from orch_model.builds.spec import Build, BuildResult, PlatformRun
+from orch_model.builds.spec import IMAGE, Build, BuildResult, PlatformRun
 from orch_model.images.platforms import ImagePlatform, can_run, has_variant
+from orch_proto.node_pb2 import ImageRemoveCall, NodeCall
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_PAUSE
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable
 
 _OLD_NODE = "the node's version of orch does not push from builds"
 
@@ -34,24 +37,60 @@ async def build_and_push(
     platforms: Sequence[ImagePlatform | None] = [None]
     if build.push and build.platforms:
         platforms = _distinct_platforms(build)
-    nodes = await _usable_nodes(connection) if any(platforms) and not node else []
+    is_placed = any(platforms) and not node
+    is_only_in_registry = is_placed or len(platforms) > 1
+    # A base that is given by its ID is on the usual node, and no other can pull it.
+    has_local_base = any(value.startswith(f"{IMAGE}sha256:") for value in build.named.values())
+    nodes = await _usable_nodes(connection) if is_placed and not has_local_base else []
     progress = _Progress(on_event)
     result = BuildResult("")
     for platform in platforms:
         run = replace(build, platforms=[str(platform)]) if platform else build
-        if len(platforms) > 1:
+        if is_only_in_registry:
             run = PlatformRun(**vars(run), earlier=result.manifests or {}, is_last=platform == platforms[-1])
+        if len(platforms) > 1:
             progress.start_run(str(platform))
         chosen = choose_node(nodes, platform) if platform else None
         if chosen:
             await progress.say(BuildEventKind.NOTE, f"building {platform} on {chosen.description.hostname}")
         request = await encode_request(run, source, progress=on_event is not None)
-        result = await run_through_manager(connection, chosen.id if chosen else node, request, source, progress.show)
-        if result.manifests is None and build.push:
-            raise FailedPrecondition(what, _OLD_NODE, "upgrade it, or choose another with orch build --node")
-        if result.manifests is None:
+        result = await run_through_manager(connection, chosen or node, request, source, progress.show)
+        if result.manifests is None:  # an old node refuses a push, but ignores a cache
             await progress.say(BuildEventKind.WARNING, f"cannot write the cache: {_OLD_NODE}; upgrade it")
+    if is_only_in_registry:
+        for name in build.names:
+            await _remove_stale_name(connection, name, progress)
     return result
+
+
+async def _remove_stale_name(connection: Connection, name: str, progress: _Progress) -> None:
+    """Takes a pushed name from the nodes' older images, which a deploy would prefer to the registry's."""
+    call = NodeCall(image_remove=ImageRemoveCall(reference=tagged_name(name), keep_image=True))
+    try:
+        responses = await ask_nodes(connection, call, f"remove the name {name}")
+    except OrchError as error:
+        failures = {"a node": error.why or error.what}
+    else:
+        failures = {
+            each.node_hostname: each.result.error.message.partition("\n")[0]
+            for each in responses
+            if each.result.HasField("error") and each.result.error.code != NotFound.code.name
+        }
+    for node, why in failures.items():
+        advice = f"before you deploy it, run: orch image rm --force {name}"
+        await progress.say(BuildEventKind.WARNING, f"{node} may still have an older {name} ({why}); {advice}")
+
+
+async def without_unwritable_caches(connection: Connection, build: Build, on_event: OnEvent) -> Build:
+    """Drops `Build.cache_to` with a warning if no leader can relay the build, so that the local builder runs it."""
+    try:
+        await ClusterHandle(connection).get()
+    except (OutcomeUnknown, Unavailable) as error:
+        for name in build.cache_to:
+            text = f"cannot write the cache {name}: {error.why or error.what}"
+            await _Progress(on_event).say(BuildEventKind.WARNING, text)
+        return replace(build, cache_to=())
+    return build
 
 
 def choose_node(nodes: Sequence[Node], platform: ImagePlatform) -> Node | None:

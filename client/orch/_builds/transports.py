@@ -16,7 +16,7 @@ from orch._builds.request import encode_request
 from orch._builds.session import ClientSession, OnEvent
 from orch._builds.source import BuildSource
 from orch._builds.used_registries import used_registries
-from orch._connection.connection import Connection
+from orch._connection.connection import Connection, check_socket
 from orch._connection.contexts import Context
 from orch._connection.targets import find_target
 from orch._node_stream import node_stream
@@ -24,6 +24,8 @@ from orch_model.builds.events import BuildEvent
 from orch_model.builds.session import PART_BYTES, SOCKET_NAME
 from orch_model.builds.spec import Build, BuildResult
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall
+from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import Cancelled, OrchError
 
 _OUTCOME_WAIT_S: Final = 2.0
@@ -46,10 +48,8 @@ async def build_locally(
     Raises:
         OrchError: as in `Images.build`.
     """
-    target = find_target(host)
-    # A worker cannot write a cache, but that must not fail its build.
-    has_manager = isinstance(target, str) and await asyncio.to_thread(os.path.exists, target)
-    if build.push or (build.cache_to and has_manager):
+    # A node without a manager cannot write a cache, but that must not fail its build.
+    if build.push or (build.cache_to and _has_manager(host)):
         return None
     builder = connect_builder(host)
     if builder is None:
@@ -58,6 +58,18 @@ async def build_locally(
         async with local_source(build) as source:
             request = await encode_request(build, source, progress=on_event is not None)
             return await run_on_socket(builder, request, source, on_event)
+
+
+def _has_manager(host: str | Context) -> bool:
+    """Returns whether a manager listens on a local socket. One that was killed leaves the socket behind."""
+    target = find_target(host)
+    if not isinstance(target, str):
+        return False
+    try:
+        check_socket(target, "the manager", "")
+    except OrchError:
+        return False
+    return True
 
 
 def connect_builder(host: str | Context) -> socket.socket | None:
@@ -92,13 +104,22 @@ async def run_on_socket(
 
 
 async def run_through_manager(
-    connection: Connection, node: str, request: dict[str, Any], source: BuildSource, on_event: OnEvent
+    connection: Connection, node: str | Node, request: dict[str, Any], source: BuildSource, on_event: OnEvent
 ) -> BuildResult:
-    """Runs a request on a node, by default the manager's."""
+    """Runs a request on a node, by default the manager's.
+
+    `node` is the name or ID that the user has given, or else a node that the client has chosen. Such a worker is not
+    trusted: it may assign no names, and gets only the logins for the registries that the request names.
+    """
     pushes = request.get("push", ())
     name = next(iter(request["names"] or pushes), "")
     registries = await asyncio.to_thread(used_registries, request)
     call = ImageBuildCall(name=name, registries=registries, pushes=pushes, caches=request.get("cache_to", ()))
+    logins = None
+    if isinstance(node, Node):
+        call.is_automatic = True
+        logins = None if node.role == NODE_ROLE_MANAGER else registries
+        node = node.id
     async with node_stream(connection, RelayCall(image_build=call), f"build the image {name}".rstrip(), node) as stream:
         has_ended = False
 
@@ -124,7 +145,7 @@ async def run_through_manager(
                         pass
 
         try:
-            result = await ClientSession(request, source, on_event).run(read, write)
+            result = await ClientSession(request, source, on_event, logins).run(read, write)
         except OrchError:
             await await_outcome()
             raise

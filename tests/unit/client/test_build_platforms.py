@@ -12,10 +12,10 @@ from orch import (
     BuildListing,
     BuildResult,
     BuildSource,
-    FailedPrecondition,
     InvalidArgument,
 )
 from orch._builds import platforms
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
@@ -43,6 +43,7 @@ class Cluster:
         self.nodes = [node("another", "amd64", "v3"), node("usual", "amd64"), node("pi", "arm64")]
         self.runs: list[tuple[str, dict[str, object]]] = []
         self.events: list[BuildEvent] = []
+        self.responses: list[NodeResponse] = []
         self.is_old = False
         self.version = 0
 
@@ -52,9 +53,14 @@ class Cluster:
     async def info(self) -> Any:
         return self
 
-    async def run(self, node_id: str, request: dict[str, Any], _source: BuildSource, on_event: Any) -> BuildResult:
+    async def ask(self, *_: object) -> Any:
+        return self.responses
+
+    async def run(
+        self, chosen: str | Node, request: dict[str, Any], _source: BuildSource, on_event: Any
+    ) -> BuildResult:
         self.version = request["version"]
-        self.runs.append((node_id, {key: request.get(key) for key in FIELDS}))
+        self.runs.append((chosen if isinstance(chosen, str) else chosen.id, {key: request.get(key) for key in FIELDS}))
         await on_event(BuildEvent(BuildEventKind.STARTED, 1, "[1/1] FROM scratch"))
         await on_event(BuildEvent(BuildEventKind.STARTED, 2, "exporting to image"))
         return BuildResult("id", f"digest {len(self.runs)}", None if self.is_old else {"a/b": [len(self.runs)]})
@@ -70,6 +76,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     for handle in ("Objects", "ClusterHandle"):
         monkeypatch.setattr(platforms, handle, lambda connection, *_: connection)
     monkeypatch.setattr(platforms, "run_through_manager", Cluster.run)
+    monkeypatch.setattr(platforms, "ask_nodes", Cluster.ask)
     return Cluster()
 
 
@@ -107,14 +114,36 @@ def test_the_runs_form_one_build(cluster: Cluster) -> None:
     ]
 
 
-def test_a_node_that_ignores_the_push_is_noticed(cluster: Cluster) -> None:
-    """A node of 0.1.0 refuses version 2, and ignores a cache. Success without a push is an error or a warning."""
+def test_only_a_named_node_names_the_image(cluster: Cluster) -> None:
+    """Nobody looks for it on a node that the client has chosen."""
+    cluster.build("arm64")
+    cluster.build("arm64", node="mine")
+    assert [options["names"] for _, options in cluster.runs] == [[], ["a/b"]]
+
+
+def test_a_base_without_a_name_keeps_the_build_on_the_usual_node(cluster: Cluster) -> None:
+    """That is how bake passes on a target that it does not push."""
+    cluster.build("arm64", named={"base": "docker-image://sha256:1"})
+    cluster.build("arm64", named={"base": "docker-image://a/base@sha256:1"})
+    assert [node_id for node_id, _ in cluster.runs] == ["", "pi"]
+
+
+def test_a_node_that_ignores_the_cache_is_noticed(cluster: Cluster) -> None:
+    """A node of 0.1.0 refuses the version of a push, but builds without writing a cache."""
+    cluster.build("amd64")
+    assert cluster.version == 2
     cluster.is_old = True
-    with pytest.raises(FailedPrecondition, match="upgrade"):
-        cluster.build("amd64", "arm64")
-    assert (len(cluster.runs), cluster.version) == (1, 2)
     cluster.build(push=False, cache_to=["a/cache"])
     assert (cluster.events[-1].kind, cluster.version) == (BuildEventKind.WARNING, 1)
+
+
+def test_a_stale_name_that_stays_is_reported(cluster: Cluster) -> None:
+    """A node that never had the name is not."""
+    for name, code in (("usual", "NOT_FOUND"), ("pi", "UNAVAILABLE")):
+        cluster.responses.append(NodeResponse(node_hostname=name, result={"error": {"code": code, "message": "no"}}))
+    cluster.build("arm64")
+    (warning,) = (event.text for event in cluster.events if event.kind is BuildEventKind.WARNING)
+    assert warning.startswith("pi may still have an older a/b (no)")
 
 
 def test_invalid_pushes_start_no_run(cluster: Cluster) -> None:
