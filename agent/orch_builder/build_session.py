@@ -50,7 +50,7 @@ class BuildEnvironment:
     local_uid: str = ""
     #: The runtime's quota group for the steps, if a quota covers the caller's prefix.
     quota_group: str = ""
-    #: The names to which this build may push: those in an administrator's call, which the audit log has recorded.
+    #: The names to which this build may push: those in a relayed call, which the audit log has recorded.
     pushes: tuple[str, ...] = ()
 
 
@@ -165,8 +165,11 @@ def _build(
         if request.progress:
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
+    def own_login(name: str) -> Login | None:
+        return inputs.credentials.login(registry_of(name))
+
     def find_login(name: str) -> Login | None:
-        return inputs.credentials.login(registry_of(name)) or cluster_login(environment.callback_socket, name)
+        return own_login(name) or cluster_login(environment.callback_socket, name)
 
     def fetch(name: str, platform: str) -> str:
         login = find_login(name)
@@ -176,13 +179,15 @@ def _build(
         )
         return name
 
-    publisher = Publisher(store, request, environment.pushes, find_login)
+    publisher = Publisher(store, request, environment.pushes, own_login if environment.scope.team else find_login)
+    local_bases: dict[str, str] = {}
     builder = Builder(
         store,
         RuntimeStepRunner(str(environment.runtime_socket), quota_group=environment.quota_group),
         secrets_dir=inputs.secrets_dir,
         fetch_image=fetch,
         find_login=find_login,
+        on_local_base=local_bases.__setitem__,
     )
     image = builder.build(
         inputs.build_contexts[""],
@@ -198,6 +203,7 @@ def _build(
             **request.images,
             **{name: directory for name, directory in inputs.build_contexts.items() if name},
         },
+        is_partial=request.is_partial,
         secrets=inputs.credentials.secret,
         agents=inputs.agents,
         no_cache=request.no_cache,
@@ -208,7 +214,7 @@ def _build(
         publisher=publisher,
         progress=progress,
     )
-    return {"id": image.id, **publisher.result}
+    return {"id": image.id, "local_bases": local_bases, **publisher.result}
 
 
 def _run_settings(request: BuildRequest, environment: BuildEnvironment) -> RunSettings:

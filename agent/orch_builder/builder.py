@@ -13,7 +13,7 @@ configuration are not cached. The cache index is in `orch_images.step_cache`.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -44,6 +44,8 @@ from orch_model.builds.dockerfile.parser import Dockerfile, parse
 from orch_model.builds.events import Progress
 
 _DOCKERS_SYNTAX = re.compile(r"(?:^|/)docker/dockerfile(?:-upstream)?(?:[:@]|$)")
+#: Build arguments for the builder itself, which need no ARG. Every image has an inline cache.
+_BUILDER_ARGS = frozenset({reproducible.EPOCH_ARG, "BUILDKIT_CONTEXT_KEEP_GIT_DIR", "BUILDKIT_INLINE_CACHE"})
 _NOT_LITERAL = frozenset("$\"'\\")
 
 
@@ -58,6 +60,7 @@ class Builder:
         fetch_image: FetchImage | None = None,
         find_login: FindLogin = lambda _name: None,
         secrets_dir: Path | None = None,
+        on_local_base: Callable[[str, str], None] = lambda _name, _image_id: None,
     ) -> None:
         """Creates a builder.
 
@@ -67,7 +70,9 @@ class Builder:
             fetch_image: pulls missing base images. Without it, a missing image is an error.
             find_login: returns the credentials for a shared cache.
             secrets_dir: a directory on a tmpfs for secret mounts; /dev/shm by default.
+            on_local_base: see `Job.on_local_base`.
         """
+        self._on_local_base = on_local_base
         self._store = store
         self._runner = runner
         self._fetch_image = fetch_image
@@ -87,6 +92,7 @@ class Builder:
         platform: str = "",
         run: RunSettings | None = None,
         named: Mapping[str, BuildContext | str] | None = None,
+        is_partial: bool = False,
         secrets: secret_files.FindSecret = lambda _name: None,
         agents: SshAgents = NO_AGENTS,
         no_cache: bool = False,
@@ -110,6 +116,7 @@ class Builder:
             platform: the target platform; this node's by default.
             run: settings for all RUN steps.
             named: named contexts (directories or images), which take precedence in `FROM` and `from=`.
+            is_partial: whether the contexts have only the paths that the Dockerfile itself reads.
             secrets: returns the content of a secret mount.
             agents: the SSH agents for `RUN --mount=type=ssh`.
             no_cache: whether to ignore the cache.
@@ -143,7 +150,7 @@ class Builder:
         log = StepLog(progress, classic_steps)
         if plan.dockerfile.syntax and not _DOCKERS_SYNTAX.search(plan.dockerfile.syntax):
             log.emit_warning(f"syntax={plan.dockerfile.syntax} has no effect; orch reads a standard Dockerfile")
-        for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
+        for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - _BUILDER_ARGS):
             log.emit_warning(f"the build argument {name} is not declared by any ARG")
         opening = secret_files.open_secrets(secrets, self._secrets_dir)
         imported = ImportedSteps(self._store, log, self._find_login)
@@ -170,8 +177,10 @@ class Builder:
                     run=run,
                     agents=agents,
                     named=named_contexts,
+                    is_partial=is_partial,
                     epoch_s=reproducible.epoch_s(args.get(reproducible.EPOCH_ARG, "")),
                     fetch_image=self._fetch_image,
+                    on_local_base=self._on_local_base,
                 )
                 if not no_cache:
                     _import_caches(job, cache_from)

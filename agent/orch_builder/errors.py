@@ -3,6 +3,7 @@
     BuildError
     ├── DockerfileError     the Dockerfile is invalid; includes the file and line
     ├── ContextError        a source is missing or outside the build context
+    ├── PartialContext      a base image's trigger may read files that the client has left out
     ├── StageStopped        a stage was cancelled because another one failed
     └── StepFailed          a command exited with a non-zero code
 
@@ -11,11 +12,15 @@ Each message says what failed, why, and what to do.
 
 from orch_model.builds.errors import BuildError, DockerfileError
 
-__all__ = ["BuildError", "ContextError", "DockerfileError", "StageStopped", "StepFailed"]
+__all__ = ["BuildError", "ContextError", "DockerfileError", "PartialContext", "StageStopped", "StepFailed"]
 
 
 class ContextError(BuildError):
     """Raised when a source of COPY or ADD is missing, ignored or outside the build context."""
+
+
+class PartialContext(BuildError):
+    """Raised to make the client build again with the whole of its contexts."""
 
 
 class StageStopped(BuildError):

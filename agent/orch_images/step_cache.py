@@ -43,6 +43,10 @@ class StepCache:
         """Stores entries in the existing directory `root`."""
         self._root = root
 
+    def try_lock(self, key: str) -> contextlib.AbstractContextManager[bool]:
+        """Claims a step for the block, and yields False if another build has. Garbage collection removes the file."""
+        return files.try_lock(self._path(key).with_name(f".{key}.lock"))
+
     def get(self, key: str, used_ns: int) -> CachedStep | None:
         """Returns the cached step for `key`, if any, and marks it as used."""
         path = self._path(key)

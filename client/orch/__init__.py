@@ -6,7 +6,6 @@ Start with `connect`. The names in ``__all__`` are the public interface, and eve
 import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
 from orch._backups import Backups
 from orch._builds.source import BuildListing, BuildSource
-from orch._builds.transports import build_locally
 from orch._client import Client, connect, connect_control
 from orch._cluster import ClusterHandle
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
@@ -28,6 +27,7 @@ from orch._images.handle import Images
 from orch._images.stack_builds import BuildStatus
 from orch._images.transfer import TransferProgress
 from orch._jobs import Job, Jobs
+from orch._local_build import build_locally
 from orch._local_sockets import LocalSockets
 from orch._networks import Networks
 from orch._node_calls import NodeResult

@@ -73,11 +73,12 @@ async def local_logins(services: Iterable[ServiceSpec]) -> list[RegistryLogin]:
         InvalidArgument: Docker's configuration file or a credential helper is unusable.
     """
     registries = {registry_of(each.image) for service in services for each in all_images(service.task.container)}
-    logins = [await asyncio.to_thread(_local_login, registry) for registry in sorted(registries)]
+    logins = [await asyncio.to_thread(local_login, registry) for registry in sorted(registries)]
     return [login for login in logins if login]
 
 
-def _local_login(registry: str) -> RegistryLogin | None:
+def local_login(registry: str) -> RegistryLogin | None:
+    """Returns what ``docker login`` has stored on this machine for a registry. Raises as `local_logins` does."""
     try:
         found = docker_credentials.find(registry)
     except docker_credentials.DockerConfigError as error:

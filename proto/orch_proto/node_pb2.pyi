@@ -2550,11 +2550,11 @@ class ImageBuildCall(_message.Message):
 
     @_builtins.property
     def pushes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names under which the build may push its image. As for `ImagePushCall`, only administrators may set them."""
+        """The names under which the build may push its image. A team's build uses only its client's login for that."""
 
     @_builtins.property
     def caches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names under which it may write a shared cache. They are dropped for other users, whose builds then warn."""
+        """The names under which it may write a shared cache."""
 
     def __init__(
         self,

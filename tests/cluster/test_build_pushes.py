@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+from base64 import b64encode
 from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
 
 import pytest
 
 import orch
-from cluster.commands import records
+from cluster.commands import background, records
 from cluster.node_registry import registry_on_first_node
-from cluster.playground_driver import Playground, unique_subnet
-from cluster.shared_playgrounds import running_playground
+from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, Result, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from unit.images.registries import USER, needs_registry
 
@@ -79,21 +81,33 @@ def test_a_push_leaves_no_stale_name(playground: Playground, host: str, tmp_path
     playground.orch("image", "rm", old)
 
 
-def test_a_team_pushes_nothing(playground: Playground, host: str, tmp_path: Path) -> None:
-    """As with orch push, not even under its own names. It can read a cache, and writing one is a warning."""
-    (tmp_path / "Dockerfile").write_text(DOCKERFILE.format(base="scratch"))
-    theirs, new = f"{host}/shared:admin", f"{host}/shared:team"
-    playground.orch("build", "--no-cache", "--cache-to", theirs, str(tmp_path))
+def test_a_team_pushes_only_with_its_own_login(playground: Playground, host: str, tmp_path: Path) -> None:
+    """The cluster's login serves it for reading a cache, but neither for writing one nor for pushing an image."""
+    (context := tmp_path / "app").mkdir()
+    (context / "Dockerfile").write_text(DOCKERFILE.format(base="scratch"))
+    theirs, cache, image = (f"{host}/shared:{tag}" for tag in ("admin", "team", "image"))
+    playground.orch("build", "--no-cache", "--cache-to", theirs, str(context))
+
+    def build(*options: str, password: str = "") -> Result:
+        auths = {host: {"auth": b64encode(f"{USER[0]}:{password}".encode()).decode()}} if password else {}
+        (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
+        return playground.orch("build", *options, str(context), env=member | {"DOCKER_CONFIG": str(tmp_path)}, ok=False)
+
     with playground.team("red"):
         member = playground.user("rita", "--team=red")
-        for name in ("red_app:1", new):
-            refusal = playground.orch("build", "--push", "-t", name, str(tmp_path), env=member, ok=False)
-            assert "a push to a registry" in refusal.stderr
-        output = playground.orch("build", "--cache-from", theirs, "--cache-to", new, str(tmp_path), env=member).stderr
-    assert output.count("CACHED") == 2
-    assert f"WARNING: cannot write the cache {new}" in output
-    assert "no such image" in playground.orch("pull", new, ok=False).stderr
-    assert not [record for record in records(playground, f"action=push {new}") if record["decision"] != "denied"]
+        assert f"run: docker login {host}" in build("--push", "-t", image).stderr
+        assert "denied write access to your login" in build("--push", "-t", image, password="wrong").stderr
+        output = build("--cache-from", theirs, "--cache-to", cache).stderr
+        assert output.count("CACHED") == 2
+        assert f"WARNING: cannot write the cache {cache}" in output
+        assert all("no such image" in playground.orch("pull", name, ok=False).stderr for name in (cache, image))
+
+        pushed = build("--no-cache", "--push", "-t", image, "--cache-to", cache, password=USER[1])
+        assert (pushed.status, "WARNING" in pushed.stderr) == (0, False), pushed
+    assert playground.orch("image", "inspect", image, ok=False).status
+    playground.orch("pull", image)
+    assert playground.orch("build", "-q", "--cache-from", cache, str(context)).stdout == pushed.stdout
+    assert records(playground, "caller=rita", f"action=push {image}, {cache}")
 
 
 def test_a_worker_builds_without_writing_the_cache(trio: Playground, tmp_path: Path) -> None:
@@ -161,3 +175,23 @@ def test_a_cache_needs_no_quorum(tmp_path: Path) -> None:
         pair.power_off(2)
         built = pair.orch("build", "--cache-to", "localhost:1/cache:1", str(context))
     assert "WARNING: cannot write the cache localhost:1/cache:1" in built.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("signal", ["TERM", "KILL"])
+def test_a_relayed_build_outlasts_the_leader(tmp_path: Path, busybox: str, signal: str) -> None:
+    """The step that was running starts again, and the earlier one comes from the cache."""
+    (context := tmp_path / "app").mkdir()
+    (context / "Dockerfile").write_text("FROM test:1\nRUN touch /first\nRUN echo run$((1+1)); sleep 8\n")
+    managers = Playground(f"relay-{os.getpid()}", unique_subnet(3), tmp_path, managers=3)
+    with running_playground(managers):
+        build_test_image(managers, Path(busybox))
+        leader = managers.node_layout(managers.leader())
+        other = next(node for node in managers.layout.nodes if node != leader)
+        host = f"unix://{other.manager_socket}"
+        output = tmp_path / "output"
+        with background(output, "--host", host, "build", "--node", other.hostname, str(context)) as building:
+            wait_for(lambda: "run2" in output.read_text(), "the step to run")
+            managers.playground("kill", leader.hostname, "--signal", signal)
+            assert building.wait(COMMAND_TIMEOUT_S) == 0, output.read_text()
+    assert "CACHED" in output.read_text().partition("building again")[2]

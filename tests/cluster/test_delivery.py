@@ -191,6 +191,25 @@ def test_the_image_tagged_last_is_deployed(separate_stores: Playground, tmp_path
 
 
 @pytest.mark.long
+def test_a_build_says_that_another_node_has_a_newer_base(separate_stores: Playground, tmp_path: Path) -> None:
+    """It does so on the local socket and through a manager, and its advice ends the warning."""
+
+    def build(dockerfile: str, *options: str) -> str:
+        (tmp_path / "Dockerfile").write_text(dockerfile)
+        return separate_stores.orch("build", *options, str(tmp_path), ok=False).stderr
+
+    build("FROM scratch\nENV A=1\n", "--tag", "under:1")
+    assert "orch push --to-cluster under:1" in build("FROM under:1\n", "--node", "node-2")
+    assert "WARNING" not in build("FROM under:1\n")
+    build("FROM scratch\nENV A=2\n", "--tag", "under:1", "--node", "node-3")
+    advice = "push --to-cluster --node node-3 under:1"
+    for options in ((), ("--node", "node-1")):
+        assert advice in build("FROM under:1\n", *options)
+    separate_stores.orch(*advice.split())
+    assert "WARNING" not in build("FROM under:1\n")
+
+
+@pytest.mark.long
 def test_an_image_loaded_by_digest_gets_a_second_copy(
     separate_stores: Playground, tmp_path: Path, busybox: str
 ) -> None:

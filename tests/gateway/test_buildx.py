@@ -186,6 +186,29 @@ def test_secrets_and_agents_come_on_demand(project: Project) -> None:
     assert project.content().split()[1] == (project.directory / "key.pub").read_text().split()[1]
 
 
+def test_only_the_used_part_of_a_context_is_sent(project: Project, playground: Playground) -> None:
+    """A file above the limit does no harm beside the sources. The trigger of a base image still gets all files."""
+    commands = (
+        lambda: project("build -t bx:1 ."),
+        lambda: playground.orch("build", "-t", "bx:1", str(project.directory)),
+    )
+    project.write("data/huge", "")
+    os.truncate(project.directory / "data/huge", 5 << 30)
+    for line in ("COPY f /f", f"RUN echo {project.word} >/f"):
+        project.dockerfile(line)
+        for build in commands:
+            build()
+            assert project.content() == project.word
+    (project.directory / "data/huge").unlink()
+    project.dockerfile("ONBUILD COPY . /all")
+    project("build -t bx:base .")
+    project.write("Dockerfile", "FROM bx:base\nRUN cp /all/f /f\n")
+    for number, build in enumerate(commands):
+        project.write("f", str(number))
+        assert "ERROR" not in build().stderr
+        assert project.content() == str(number)
+
+
 @needs_registry
 def test_the_clients_login_pulls_and_pushes(project: Project, playground: Playground, busybox: str) -> None:
     """After docker login, a private base image and --push work, and the metadata has the registry's digest."""
@@ -350,3 +373,17 @@ def test_roles_and_teams_apply_over_tls(project: Project, playground: Playground
     assert wait_for(lambda: records(playground, f"caller={name}"), "the denial in the audit log")
     playground.orch("cluster", "user", "rm", name)
     assert "buildx_buildkit" not in project("ps -a").stdout
+
+
+@needs_registry
+def test_a_team_pushes_with_its_login(project: Project, playground: Playground, tmp_path: Path) -> None:
+    """The image and the cache reach the registry, although the team may not assign their names on a node."""
+    with playground.team("kiln"), registry_on_first_node(playground, requires_login=True) as real:
+        member = user_env(playground, tmp_path, "kim", "--team=kiln")
+        build = f"build --push -t {real.host}/app:1 --cache-to type=registry,ref={real.host}/app:cache ."
+        assert "docker login" in project.refusal(build, member)
+        project(f"login -u {USER[0]} --password-stdin {real.host}", stdin=USER[1], env=member)
+        assert "WARNING" not in project(build, env=member).stderr
+        project(f"pull {real.host}/app:1")
+        assert project.content(f"{real.host}/app:1") == project.word
+        assert "CACHED" in project(f"build --cache-from {real.host}/app:cache .").stderr

@@ -110,7 +110,7 @@ class BuildServer:
         """Forwards a build session between a relay and a build process."""
         settings = self._build_settings(for_admin=for_admin)
         settings = replace(settings, scope=scope, quota_group=self._quota_group(scope.team))
-        if for_admin:
+        if for_admin or scope.team:
             settings = replace(settings, pushes=(*call.pushes, *call.caches))
         async with self._workers.worker(settings) as worker:
 

@@ -35,7 +35,7 @@ from orch_builder.callbacks.client import report_refusal
 from orch_builder.callbacks.messages import ImageEvent
 from orch_builder.containers.network import RoutedBuildNetwork
 from orch_builder.dockerfile.changes import apply_changes
-from orch_builder.errors import BuildError
+from orch_builder.errors import BuildError, PartialContext
 from orch_builder.inputs.secret_files import private_directory
 from orch_images.commit import commit, overridden
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
@@ -209,8 +209,9 @@ def build(
     except (ImageError, BuildError, OSError, MemoryError) as error:
         if environment.local_uid and _is_refusal(error):
             report_refusal(environment.callback_socket, environment.local_uid)
+        failure = {"code": _status_code(error), "message": _message(error)}
         with contextlib.suppress(SessionBroken):
-            session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": _message(error)})
+            session.send_json(protocol.FAILURE, {**failure, "needs_whole_context": isinstance(error, PartialContext)})
         _discard_input(connection)
 
 

@@ -43,6 +43,8 @@ class BuildRequest(msgspec.Struct, frozen=True):
     folders: dict[str, ContextListing] = {}
     images: dict[str, str] = {}
     urls: dict[str, str] = {}
+    #: Whether a listing has only the paths that the Dockerfile itself reads.
+    is_partial: bool = False
     progress: bool = False
 
     build_args: dict[str, str] = {}

@@ -10,6 +10,7 @@ from posixpath import basename
 
 from orch_builder.errors import ContextError
 from orch_builder.inputs.contexts import BuildContext
+from orch_images.digests import CHUNK_BYTES
 from orch_images.layers import xattrs
 from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
 from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
@@ -197,5 +198,8 @@ def _record(tree: SourceTree, name: str, node: Node, attributes: Attributes) -> 
 
 
 def _file_digest(node: Node) -> str:
+    total = hashlib.sha256()
     with node.open() as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]  # it has readinto
+        while data := file.read(CHUNK_BYTES):  # hashlib.file_digest would clear a large buffer for each small file
+            total.update(data)
+    return total.hexdigest()

@@ -50,7 +50,8 @@ def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
         into_directory = _destination_is_directory(plan, writer)
         for source in plan.sources:
             if source.node.is_directory:
-                _copy_directory(plan, source, writer)
+                with writer.holding_directories():
+                    _copy_directory(plan, source, writer)
             elif source.unpack and is_archive(source.node):
                 _unpack(plan, source, writer, limits)
             else:

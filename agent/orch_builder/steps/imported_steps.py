@@ -5,10 +5,9 @@ Only manifests and configs are read at first. A layer is downloaded when a step 
 
 import contextlib
 import hashlib
-import itertools
 import os
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -77,9 +76,9 @@ class ImportedSteps:
         except (BuildError, ImageError, OSError) as error:
             self._log.emit_warning(f"cannot use {name} as a cache source: {error}")
 
-    def find(self, keys: Collection[str], state: StageState, used_ns: int, stop: threading.Event) -> CachedStep | None:
-        """Returns a step with one of the keys, from the first source that can supply its layer on top of `state`."""
-        for source, key in itertools.product(self._sources, sorted(keys)):
+    def find(self, key: str, state: StageState, used_ns: int, stop: threading.Event) -> CachedStep | None:
+        """Returns a step with a key, from the first source that can supply its layer on top of `state`."""
+        for source in self._sources:
             step = source.steps.get(key)
             if step is None or not _follows(step, state):
                 continue

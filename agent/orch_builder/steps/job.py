@@ -73,6 +73,8 @@ class Job:
     imported_steps: ImportedSteps
     #: Named contexts: each is a directory or an image name.
     named: Mapping[str, BuildContext | str] = field(default_factory=dict)
+    #: Whether the contexts have only the paths that the Dockerfile itself reads.
+    is_partial: bool = False
     no_cache: bool = False
     #: Stages that ignore the cache.
     no_cache_stages: frozenset[str] = frozenset()
@@ -87,6 +89,8 @@ class Job:
     only_imported: bool = False
     epoch_s: int | None = None
     fetch_image: FetchImage | None = None
+    #: Receives the name and ID of each image that the build uses by a tag that no registry has given it.
+    on_local_base: Callable[[str, str], None] = lambda _name, _image_id: None
     stop: threading.Event = field(default_factory=threading.Event)
     finished: dict[int, StageState] = field(default_factory=dict)
     #: Decreasing last-used times for the steps, so that `StepCache` evicts later steps first.
@@ -121,7 +125,12 @@ class Job:
         # A named context with a tag stands for every spelling of that image.
         replacement = None if "@" in name else self.named.get(tagged_name(name).lower())
         name = unambiguous(replacement if isinstance(replacement, str) else name)
-        platform = platform or self.platform or PORTABLE
+        image = self._find_image(name, platform or self.platform or PORTABLE)
+        if not image.id.startswith(name) and not any("@" in known for known in image.references):
+            self.on_local_base(name, image.id)
+        return image
+
+    def _find_image(self, name: str, platform: str) -> ImageInfo:
         if name.startswith("sha256:"):  # No registry can supply an ID, not even with --pull.
             try:
                 return select(self.store, name, platform)
@@ -152,7 +161,10 @@ class Job:
         try:
             image = self.store.resolve(name)
         except ImageNotFound:
-            raise pull_error from None
+            if "/" in name or name.startswith("sha256:"):
+                raise pull_error from None
+            advice = f"if it is your own image on another node, run: orch push --to-cluster {name}"
+            raise ImageError(f"{pull_error}; {advice}") from pull_error
         self.log.emit_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
         return image
 

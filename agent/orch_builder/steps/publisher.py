@@ -1,7 +1,7 @@
 """Pushes the image and the shared cache of a run to registries. See decision 106."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -16,10 +16,12 @@ from orch_images.errors import ImageError, NotPermitted
 from orch_images.host_platform import parse_platform
 from orch_images.manifests import Descriptor
 from orch_images.model import ConfigDocument, ImageInfo, write_config
-from orch_images.registry.push import Pusher, push_target
+from orch_images.registry.credentials import Login
+from orch_images.registry.errors import RegistryDenied
+from orch_images.registry.push import Pusher, anyone_may_push, push_target
 from orch_images.store import ImageStore
 
-_NOT_PERMITTED = "only administrators may push; ask an admin, or if you are one, build through a manager"
+_NOT_PERMITTED = "only a manager can record the push in its audit log; build through a manager"
 
 
 class Publisher:
@@ -28,11 +30,11 @@ class Publisher:
     Args:
         store: has the layers.
         request: says what to push, and what the earlier runs have pushed.
-        permitted: the names to which the caller may push.
-        find_login: returns the credentials for a name.
+        permitted: the names that the audit log has recorded.
+        find_login: returns the credentials for a name. For a team, they must be the client's own.
 
     Raises:
-        InvalidReference, NotPermitted: the image cannot be pushed under one of its names.
+        ImageError: the image cannot be pushed under one of its names.
     """
 
     def __init__(
@@ -42,9 +44,13 @@ class Publisher:
         self._request = request
         self._permitted = permitted
         self._find_login = find_login
-        if denied := [name for name in request.push if name not in permitted]:
-            raise NotPermitted(f"cannot push {denied[0]}: {_NOT_PERMITTED}")
         self._targets = {name: push_target(name) for name in request.push}
+        self._logins: dict[str, Login | None] = {}
+        for name in self._targets:
+            try:
+                self._logins[name] = self._authorize(name)
+            except NotPermitted as error:
+                raise NotPermitted(f"cannot push {name}: {error}") from error
         #: What each name is to list: the manifests of the earlier runs, and then those of this one.
         self._manifests = {name: _descriptors(entries) for name, entries in request.earlier.items()}
         self._digest = ""
@@ -69,7 +75,8 @@ class Publisher:
         if self._targets:
             step = log.start_step("pushing to the registry")
             try:
-                self._push_image(image, step)
+                with self._explaining_denials():
+                    self._push_image(image, step)
             except ImageError as error:
                 step.failed(str(error))
                 raise
@@ -77,10 +84,46 @@ class Publisher:
         for name in self._request.cache_to:
             step = log.start_step(f"exporting the cache to {name}")
             try:
-                self._write_cache(name, stages, step.output)
+                with self._explaining_denials():
+                    self._write_cache(name, stages, step.output)
             except (BuildError, ImageError, OSError) as error:
+                step.output("the cache was not written")
                 log.emit_warning(f"cannot write the cache {name}: {error}")
             step.done()
+
+    def _authorize(self, name: str) -> Login | None:
+        """Returns the login for a push, or None for the node's own.
+
+        A team pushes only where the registry itself decides that it may. The node's credentials, or its place in the
+        network, would let it overwrite the images and caches of others.
+
+        Raises:
+            NotPermitted: the caller may not push under that name.
+        """
+        if name not in self._permitted:
+            raise NotPermitted(_NOT_PERMITTED)
+        login = self._find_login(name)
+        if self._store.scope.team:
+            target = push_target(name)
+            if login is None:
+                raise NotPermitted(f"a team pushes only with its own login; run: docker login {target.registry}")
+            if Watchdog().run(partial(anyone_may_push, target)):
+                raise NotPermitted(
+                    f"the registry {target.registry} lets this node write without a login, so only administrators "
+                    "may push there; use a registry that requires one"
+                )
+        return login
+
+    @contextmanager
+    def _explaining_denials(self) -> Iterator[None]:
+        """Replaces the advice to log the cluster in, which is of no use to a team."""
+        try:
+            yield
+        except RegistryDenied as error:
+            if not self._store.scope.team:
+                raise
+            advice = "use docker login with a user who has it, or correct the name"
+            raise RegistryDenied(f"the registry has denied write access to your login; {advice}") from error
 
     def _push_image(self, image: ImageInfo, step: StepProgress) -> None:
         """Uploads everything to every repository first, so that no name changes if an upload fails."""
@@ -88,9 +131,7 @@ class Publisher:
         with ExitStack() as pushers:
             uploaded = []
             for name, target in self._targets.items():
-                pusher = pushers.enter_context(
-                    closing(Pusher(self._store, target, step.output, self._find_login(name)))
-                )
+                pusher = pushers.enter_context(closing(Pusher(self._store, target, step.output, self._logins[name])))
                 raw, kind = pusher.upload(config_raw)
                 listed = self._manifests.setdefault(name, [])
                 listed.append(replace(pusher.put(raw, kind), platform=image.config.platform))
@@ -106,8 +147,7 @@ class Publisher:
                 self._store.announce("push", image, target)
 
     def _write_cache(self, name: str, stages: Sequence[StageState], progress: Callable[[str], None]) -> None:
-        if name not in self._permitted:
-            raise NotPermitted(_NOT_PERMITTED)
+        login = self._authorize(name)
         target = push_target(name)
         if target in self._targets.values():
             raise NotPermitted("it would replace the image with that name; give the cache its own tag")
@@ -116,7 +156,6 @@ class Publisher:
         def on_layer(_line: str) -> None:
             watchdog.renew()
 
-        login = self._find_login(name)
         with closing(Pusher(self._store, target, on_layer, login, on_transfer=watchdog.count_upload)) as pusher:
             listed = self._manifests.get(name, []) + watchdog.run(partial(self._upload_stages, pusher, stages))
             self._manifests[name] = listed

@@ -3,9 +3,11 @@
 import concurrent.futures
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import posixpath
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -13,7 +15,7 @@ from pathlib import Path
 
 from orch_builder.containers.runner import Output
 from orch_builder.dockerfile import metadata
-from orch_builder.errors import BuildError, ContextError, StageStopped, StepFailed
+from orch_builder.errors import BuildError, ContextError, PartialContext, StageStopped, StepFailed
 from orch_builder.inputs.contexts import BuildContext
 from orch_builder.steps import copy_step, copying, reproducible, run_step
 from orch_builder.steps.job import Job, PreparedStep
@@ -33,6 +35,10 @@ from orch_model.images.platforms import can_run
 
 #: The maximum number of stages built concurrently.
 PARALLEL_STAGES_MAX = 4
+#: How long a step waits for another build that runs it. That build's client may have been suspended.
+_TURN_WAIT_S = 600.0
+_TURN_POLL_S = 0.05
+_QUIET_POLLS = 20
 _KEY_VERSION = 3
 _STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
 
@@ -102,6 +108,9 @@ class _StageBuild:
         with self._reporting_errors(progress, stage.line):
             state, triggers = self._base()
         progress.done()
+        is_directory = isinstance(self._job.named.get(stage.base), BuildContext)  # the client has sent all of it
+        if self._job.is_partial and not is_directory and any(map(_may_read_a_context, triggers)):
+            raise PartialContext(f"an ONBUILD trigger of {stage.base} needs the whole build context")
         total = 1 + own + sum(item.keyword in _STEP_KEYWORDS for item in triggers)
         number = 1
         for item in (*triggers, *stage.instructions):
@@ -215,16 +224,45 @@ class _StageBuild:
         return self._layer(state, prepared, item.text, progress)
 
     def _layer(self, state: StageState, prepared: PreparedStep, text: str, progress: StepProgress) -> StageState:
-        """Takes a step's layer from the cache, or else creates it."""
+        """Takes a step's layer from a cache, or else creates it."""
         store = self._job.store
-        epoch_s = self._job.epoch_s
-        key = self._cache_key(state, prepared, store.scope.team)
+        key = self._cache_key(state, prepared)
         used_ns = next(self._job.uses_ns)
-        if known := self._cached_step(state, prepared, key, used_ns):
+        if step := self._imported_step(state, key, used_ns):
             progress.cached()
-            return state.with_step(known, text, key)
+            return state.with_step(step, text, key)
+        # Teams share no steps on a node: secrets, proxies and cache mounts affect a layer but are not in its key.
+        local_key = self._cache_key(state, prepared, store.scope.team)
+        with self._taking_turns(local_key, progress):
+            if step := self._local_step(local_key, used_ns):
+                report_end = progress.cached
+            else:
+                step = self._run_step(state, prepared, progress)
+                store.steps.put(local_key, step, used_ns)
+                report_end = progress.done
+        report_end()
+        return state.with_step(step, text, key)
+
+    @contextlib.contextmanager
+    def _taking_turns(self, key: str, progress: StepProgress) -> Iterator[None]:
+        """Waits while another build runs the same step, so that it runs once and both continue with one layer."""
+        job = self._job
+        deadline_s = time.monotonic() + (_TURN_WAIT_S if self._uses_local_cache else 0)
+        for attempt in itertools.count():
+            with job.store.steps.try_lock(key) as is_locked:
+                if is_locked or time.monotonic() >= deadline_s:
+                    yield
+                    return
+            if attempt == _QUIET_POLLS:
+                progress.output("waiting for another build that runs this step")
+            if job.stop.wait(_TURN_POLL_S):
+                raise StageStopped("another build step failed")
+
+    def _run_step(self, state: StageState, prepared: PreparedStep, progress: StepProgress) -> CachedStep:
+        layers = self._job.store.layers
+        epoch_s = self._job.epoch_s
         lower = self._job.lower_dirs(state)
-        directory = store.layers.stage()
+        directory = layers.stage()
         try:
             upper = directory / "diff"
             upper.mkdir()
@@ -234,36 +272,39 @@ class _StageBuild:
             if epoch_s is not None:
                 reproducible.set_times(upper, epoch_s, overwrite=prepared.has_client_times)
                 created = reproducible.rfc3339(epoch_s)
-            if any(upper.iterdir()):
-                layer = store.layers.adopt(upper, state.parent_chain, state.chain_ids)
-                step = CachedStep(layer.chain_id, layer.diff_id, created)
-            else:
-                step = CachedStep(state.parent_chain or "", "", created)
+            if not any(upper.iterdir()):
+                return CachedStep(state.parent_chain or "", "", created)
+            layer = layers.adopt(upper, state.parent_chain, state.chain_ids)
+            return CachedStep(layer.chain_id, layer.diff_id, created)
         finally:
             files.remove_tree(directory)
-        store.steps.put(key, step, used_ns)
-        progress.done()
-        return state.with_step(step, text, key)
 
-    def _cache_key(self, state: StageState, prepared: PreparedStep, team: str) -> str:
+    def _cache_key(self, state: StageState, prepared: PreparedStep, team: str = "") -> str:
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if self._job.epoch_s is not None:
             record["epoch"] = self._job.epoch_s
-        # Teams share no steps: secrets, proxies and cache mounts affect a layer's content but are not part of its key.
         if team:
             record["scope"] = team
         return hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
 
-    def _cached_step(self, state: StageState, prepared: PreparedStep, key: str, used_ns: int) -> CachedStep | None:
-        job = self._job
-        if job.no_cache or self._stage.name in job.no_cache_stages:
+    @property
+    def _ignores_caches(self) -> bool:
+        return self._job.no_cache or self._stage.name in self._job.no_cache_stages
+
+    @property
+    def _uses_local_cache(self) -> bool:
+        return not self._ignores_caches and not self._job.only_imported
+
+    def _imported_step(self, state: StageState, key: str, used_ns: int) -> CachedStep | None:
+        """Takes precedence over the node's own step, because a shared cache has the later steps only for its layer."""
+        return None if self._ignores_caches else self._job.imported_steps.find(key, state, used_ns, self._job.stop)
+
+    def _local_step(self, key: str, used_ns: int) -> CachedStep | None:
+        if not self._uses_local_cache:
             return None
-        local = None if job.only_imported else job.store.steps.get(key, used_ns)
-        if local and (not local.diff_id or job.store.layers.get(local.chain_id)):
-            return local
-        # Only administrators write shared caches, and a team that can read one may use their steps.
-        keys = {key, self._cache_key(state, prepared, team="")}
-        return job.imported_steps.find(keys, state, used_ns, job.stop)
+        store = self._job.store
+        step = store.steps.get(key, used_ns)
+        return step if step and (not step.diff_id or store.layers.get(step.chain_id)) else None
 
     def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
         word = self._job.expanded(state, item, item.args[0])
@@ -282,6 +323,10 @@ class _StageBuild:
             LayerWriter(str(directory / "diff"), lower).make_directory(path, Attributes(*owner))
 
         return state, PreparedStep({"step": "WORKDIR", "path": path, "owner": owner}, write)
+
+
+def _may_read_a_context(item: Instruction) -> bool:
+    return item.keyword in ("COPY", "ADD") or "mount" in item.repeated
 
 
 def _copy_owner_and_mode(upper: Path, lower: str) -> None:

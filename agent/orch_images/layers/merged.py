@@ -10,6 +10,7 @@ Source: overlayfs documentation, "Upper and Lower" and "whiteouts and opaque dir
 import contextlib
 import errno
 import os
+import posixpath
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -79,8 +80,8 @@ class Node:
         if not stat.S_ISREG(self.status.st_mode):
             raise PathProblem(f"{self.path} is not a regular file; check the path")
         with self.layer() as root:
-            parent, name = root.parent(self.path)
-            return os.fdopen(open_confined(parent, name, resolve=RESOLVE_NO_SYMLINKS), "rb")
+            top = root.directory((), create=False)
+            return os.fdopen(open_confined(top, self.path, resolve=RESOLVE_NO_SYMLINKS), "rb", buffering=0)
 
 
 class MergedTree:
@@ -250,6 +251,20 @@ class LayerWriter:
         #: Caches the last parent directory, because siblings are copied consecutively. It cannot go stale: replacing a
         #: link in its path means writing to another directory, which replaces this entry.
         self._last: tuple[str, Node] | None = None
+        self._held_root: SafeRoot | None = None
+
+    @contextlib.contextmanager
+    def holding_directories(self) -> Iterator[None]:
+        """Keeps directories open between the calls in a block, in which nothing else may change the upper one."""
+        with SafeRoot(self._upper) as root:
+            self._held_root = root
+            try:
+                yield
+            finally:
+                self._held_root = None
+
+    def _root(self) -> contextlib.AbstractContextManager[SafeRoot]:
+        return contextlib.nullcontext(self._held_root) if self._held_root else SafeRoot(self._upper)
 
     def forget_paths(self) -> None:
         """Drops cached paths. Call this after other code writes to the upper directory, as links may have changed."""
@@ -265,9 +280,14 @@ class LayerWriter:
         node = self.tree.lookup(resolved)
         if node and not node.is_directory:
             raise PathProblem(f"{path} is a file, but a directory is needed; choose another destination")
-        parts = _parts(resolved)
-        for depth in range(1, len(parts) + 1):
-            self._materialise("/" + "/".join(parts[:depth]), attributes)
+        missing = []
+        directory = resolved
+        while not (node and node.source == self._upper + node.path) and directory != "/":
+            missing.append((directory, node))
+            directory = posixpath.dirname(directory)
+            node = self.tree.lookup(directory)
+        for directory, lower in reversed(missing):
+            self._materialise(directory, lower, attributes)
         return resolved
 
     def copy(self, node: Node, path: str, attributes: Attributes) -> None:
@@ -284,7 +304,7 @@ class LayerWriter:
             if present and not present.is_directory:
                 raise PathProblem(f"{path} is a file and cannot be replaced by a directory; choose another destination")
             target = self.make_directory(path, Attributes())
-            with SafeRoot(self._upper) as root:
+            with self._root() as root:
                 copy_attributes(root.directory(_parts(target), create=False), node, attributes)
             return
         if present and present.is_directory:
@@ -316,7 +336,7 @@ class LayerWriter:
 
     def symlink(self, path: str, target: str) -> None:
         """Creates a symbolic link, or raises FileExistsError if the upper directory already has `path`."""
-        with SafeRoot(self._upper) as root:
+        with self._root() as root:
             parent, name = root.parent(self._place(path, Attributes())[0])
             os.symlink(target, name, dir_fd=parent)
 
@@ -346,18 +366,15 @@ class LayerWriter:
     @contextlib.contextmanager
     def _cleared(self, path: str) -> Iterator[tuple[int, str]]:
         """Removes a file from the upper layer if it exists. Yields its directory's descriptor and its name."""
-        with SafeRoot(self._upper) as root:
+        with self._root() as root:
             yield root.clear(path)
 
-    def _materialise(self, path: str, attributes: Attributes) -> None:
+    def _materialise(self, path: str, lower: Node | None, attributes: Attributes) -> None:
         """Creates the resolved directory `path` in the upper layer, with the attributes of its lower copy if any."""
-        node = self.tree.lookup(path, follow=False)
-        if node and node.source == self._upper + node.path:
-            return
-        with SafeRoot(self._upper) as root:
+        with self._root() as root:
             created = root.directory(_parts(path), create=True)
-            if node:
-                copy_attributes(created, node, Attributes())
+            if lower:
+                copy_attributes(created, lower, Attributes())
             else:
                 os.fchown(created, attributes.uid or 0, attributes.gid or 0)
                 os.fchmod(created, attributes.mode_of(stat.S_IFDIR | 0o755))

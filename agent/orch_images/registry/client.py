@@ -20,6 +20,7 @@ from orch_images.registry import connection_errors
 from orch_images.registry.credentials import Credentials
 from orch_images.registry.errors import (
     RegistryBusy,
+    RegistryDenied,
     RegistryError,
     RegistryUnreachable,
 )
@@ -153,18 +154,32 @@ class RegistryClient:
             return response.status == HTTPStatus.CREATED
 
         self._session.mount_source = repository
-        return self._with_retries(attempt)
+        try:
+            return self._with_retries(attempt)
+        except RegistryDenied:  # the login may not read that repository
+            self._session.mount_source = ""
+            return False
+
+    def may_push(self) -> bool:
+        """Returns whether the registry lets this client begin an upload."""
+        try:
+            self._with_retries(self._begin_upload)
+        except RegistryDenied:
+            return False
+        return True
+
+    def _begin_upload(self, endpoint: RegistryEndpoint) -> str:
+        """Returns the URL that takes the content."""
+        url = f"{endpoint.url}/v2/{self._name.repository}/blobs/uploads/"
+        response = self._session.request(endpoint, "POST", url, {"Content-Length": "0"}, (HTTPStatus.ACCEPTED,))
+        release_response(response)
+        return urljoin(url, response.headers.get("Location", ""))
 
     def push_blob(self, digest: str, content: bytes | BinaryIO, size_bytes: int) -> None:
         """Uploads a blob in one piece; the registry checks its digest."""
 
         def attempt(endpoint: RegistryEndpoint) -> None:
-            start_url = f"{endpoint.url}/v2/{self._name.repository}/blobs/uploads/"
-            response = self._session.request(
-                endpoint, "POST", start_url, {"Content-Length": "0"}, (HTTPStatus.ACCEPTED,)
-            )
-            release_response(response)
-            location = urljoin(start_url, response.headers.get("Location", ""))
+            location = self._begin_upload(endpoint)
             if endpoint.url.startswith("https:") and not location.startswith("https:"):
                 raise RegistryError(
                     f"the registry {self._name.registry} returned an upload URL without TLS; refusing to use it"

@@ -67,6 +67,16 @@ def push(
     return image
 
 
+def anyone_may_push(target: Reference) -> bool:
+    """Returns whether a registry lets this node write to a repository without a login.
+
+    Raises:
+        RegistryError: the request failed.
+    """
+    with closing(RegistryClient(target, read_settings(), lambda _registry: None, pushes=True)) as client:
+        return client.may_push()
+
+
 def push_target(name: str) -> Reference:
     """Parses a name to push to.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Generator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from typing import TypeVar
 
@@ -13,8 +13,11 @@ from orch._builds.inputs import local_inputs
 from orch._builds.listing import Entry, list_directory, read_bytes, read_ignore_rules
 from orch._builds.source import BuildListing, BuildSource
 from orch._builds.used_paths import UsedPaths
+from orch._registries import local_login
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX, PART_BYTES
 from orch_model.builds.spec import Build, decode_dockerfile
+from orch_model.images.registries import registry_of
+from orch_proto.node_pb2 import RegistryLogin
 from orch_rpc.errors import InvalidArgument
 
 _T = TypeVar("_T")
@@ -32,7 +35,18 @@ async def local_source(build: Build) -> AsyncIterator[_LocalSource]:
     """
     require_secrets(build)
     with ExitStack() as cleanup:
-        yield _LocalSource(await _in_thread(lambda stop: cleanup.enter_context(local_inputs(build, stop))))
+        fetched = await _in_thread(lambda stop: cleanup.enter_context(local_inputs(build, stop)))
+        yield _LocalSource(fetched, await asyncio.to_thread(_push_logins, build))
+
+
+def _push_logins(build: Build) -> dict[str, RegistryLogin]:
+    """Returns this user's logins for the registries to which a build writes."""
+    logins = {}
+    for registry in set(map(registry_of, (*build.pushed_names, *build.cache_to))):
+        with suppress(InvalidArgument):  # the cluster may have a login, and the node says if none is left
+            if login := local_login(registry):
+                logins[registry] = login
+    return logins
 
 
 def require_secrets(build: Build) -> None:
@@ -53,11 +67,12 @@ async def _in_thread(work: Callable[[threading.Event], _T]) -> _T:
 
 
 class _LocalSource(BuildSource):
-    def __init__(self, build: Build) -> None:
+    def __init__(self, build: Build, logins: Mapping[str, RegistryLogin]) -> None:
         self._build = build
+        self._logins = logins
         self._directories = {"": build.context, **build.directories}
         self._entries: dict[str, list[Entry]] = {}
-        self.has_credentials = bool(build.secrets or build.agents)
+        self.has_credentials = bool(build.secrets or build.agents or logins)
 
     async def dockerfile(self) -> tuple[str, str]:
         build = self._build
@@ -81,7 +96,7 @@ class _LocalSource(BuildSource):
         if not os.path.isdir(directory):
             raise InvalidArgument(f"cannot build from {directory}", "no such directory", "correct the path")
         dockerfile = os.path.join(directory, "Dockerfile") if context else self._build.dockerfile_path
-        used = UsedPaths(directory, [*paths]) if paths else None
+        used = None if paths is None else UsedPaths(directory, [*paths])
         self._entries[context] = list_directory(directory, read_ignore_rules(directory, dockerfile), used, stop)
         return BuildListing(self._entries[context], directory, _cache_owner())
 
@@ -94,6 +109,9 @@ class _LocalSource(BuildSource):
 
     async def secret(self, name: str) -> bytes | None:
         return self._build.secrets.get(name)
+
+    async def login(self, registry: str) -> RegistryLogin | None:
+        return self._logins.get(registry)
 
     async def has_agent(self, name: str) -> bool:
         return name in self._build.agents

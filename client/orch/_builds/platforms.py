@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
-from orch._builds.request import encode_request
+from orch._builds.attempts import JoinedProgress, run_to_end
 from orch._builds.session import OnEvent
 from orch._builds.source import BuildSource
 from orch._builds.transports import run_through_manager
@@ -15,7 +15,7 @@ from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
 from orch._objects import Objects, require_lists
 from orch_model.access.image_scope import tagged_name
-from orch_model.builds.events import BuildEvent, BuildEventKind
+from orch_model.builds.events import BuildEventKind
 from orch_model.builds.spec import IMAGE, Build, BuildResult, PlatformRun
 from orch_model.images.platforms import ImagePlatform, can_run, has_variant
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall
@@ -38,11 +38,13 @@ async def build_and_push(
     if build.push and build.platforms:
         platforms = _distinct_platforms(build)
     is_placed = any(platforms) and not node
-    is_only_in_registry = is_placed or len(platforms) > 1
+    # The names that a team may assign on a node are not those of a registry.
+    is_teams_push = build.push and bool(await connection.team())
+    is_only_in_registry = is_placed or len(platforms) > 1 or is_teams_push
     # A base that is given by its ID is on the usual node, and no other can pull it.
     has_local_base = any(value.startswith(f"{IMAGE}sha256:") for value in build.named.values())
     nodes = await _usable_nodes(connection) if is_placed and not has_local_base else []
-    progress = _Progress(on_event)
+    progress = JoinedProgress(on_event)
     result = BuildResult("")
     for platform in platforms:
         run = replace(build, platforms=[str(platform)]) if platform else build
@@ -53,17 +55,16 @@ async def build_and_push(
         chosen = choose_node(nodes, platform) if platform else None
         if chosen:
             await progress.say(BuildEventKind.NOTE, f"building {platform} on {chosen.description.hostname}")
-        request = await encode_request(run, source, progress=on_event is not None)
-        result = await run_through_manager(connection, chosen or node, request, source, progress.show)
+        result = await run_to_end(run, source, partial(run_through_manager, connection, chosen or node), progress)
         if result.manifests is None:  # an old node refuses a push, but ignores a cache
             await progress.say(BuildEventKind.WARNING, f"cannot write the cache: {_OLD_NODE}; upgrade it")
-    if is_only_in_registry:
+    if is_only_in_registry and not is_teams_push:
         for name in build.names:
             await _remove_stale_name(connection, name, progress)
     return result
 
 
-async def _remove_stale_name(connection: Connection, name: str, progress: _Progress) -> None:
+async def _remove_stale_name(connection: Connection, name: str, progress: JoinedProgress) -> None:
     """Takes a pushed name from the nodes' older images, which a deploy would prefer to the registry's."""
     call = NodeCall(image_remove=ImageRemoveCall(reference=tagged_name(name), keep_image=True))
     try:
@@ -88,7 +89,7 @@ async def without_unwritable_caches(connection: Connection, build: Build, on_eve
     except (OutcomeUnknown, Unavailable) as error:
         for name in build.cache_to:
             text = f"cannot write the cache {name}: {error.why or error.what}"
-            await _Progress(on_event).say(BuildEventKind.WARNING, text)
+            await JoinedProgress(on_event).say(BuildEventKind.WARNING, text)
         return replace(build, cache_to=())
     return build
 
@@ -126,32 +127,3 @@ def _distinct_platforms(build: Build) -> list[ImagePlatform]:
         return list(dict.fromkeys(map(ImagePlatform.parse, build.platforms)))
     except ValueError as error:
         raise InvalidArgument(f"cannot build {build.image or 'the image'}", str(error)) from error
-
-
-class _Progress:
-    """Joins the events of the runs. Each run numbers its steps from 1."""
-
-    def __init__(self, on_event: OnEvent) -> None:
-        self._on_event = on_event
-        self._platform = ""
-        self._earlier_steps = 0
-        self._last_step = 0
-
-    def start_run(self, platform: str) -> None:
-        self._platform = platform
-        self._earlier_steps = self._last_step
-
-    async def say(self, kind: BuildEventKind, text: str) -> None:
-        await self.show(BuildEvent(kind, 0, text))
-
-    async def show(self, event: BuildEvent) -> None:
-        if event.step:
-            event = replace(event, step=event.step + self._earlier_steps)
-            self._last_step = max(self._last_step, event.step)
-        if event.kind is BuildEventKind.STARTED and self._platform:
-            # As in BuildKit: "[linux/arm64 build 2/4] RUN make".
-            rest = f" {event.text[1:]}" if event.text.startswith("[") else f"] {event.text}"
-            event = replace(event, text=f"[{self._platform}{rest}")
-        handled = self._on_event(event) if self._on_event else None
-        if inspect.isawaitable(handled):
-            await handled

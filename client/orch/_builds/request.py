@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from orch._builds.source import BuildListing, BuildSource
+from orch._builds.source import BuildSource
 from orch._builds.used_paths import copied_patterns
 from orch._objects import require_lists
 from orch_model.builds.session import lowest_version
@@ -13,8 +13,10 @@ from orch_model.builds.spec import IMAGE, Build
 from orch_rpc.errors import InvalidArgument
 
 
-async def encode_request(spec: Build, source: BuildSource, *, progress: bool) -> dict[str, Any]:
+async def encode_request(spec: Build, source: BuildSource, *, progress: bool, whole: bool = False) -> dict[str, Any]:
     """Returns the JSON request for one run, with the listings of its contexts.
+
+    They have only the paths that the Dockerfile reads, unless `whole` is set.
 
     Raises:
         InvalidArgument: the source cannot supply an input, or an option is a string instead of a list.
@@ -33,22 +35,30 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool) ->
         "progress": progress,
         **spec.options,
     }
-    if listing := await source.listing("", None):
-        request["context"] = _encode_listing(listing)
+
+    async def listing_of(context: str) -> dict[str, object] | None:
+        paths = None if whole or not text else await asyncio.to_thread(copied_patterns, text, context)
+        listing = await source.listing(context, paths)
+        if listing is None:
+            return None
+        owner = listing.owner
+        if paths is not None:
+            request["is_partial"] = True
+            owner = owner and f"{owner}\0{file}"  # or the Dockerfiles of one directory would evict each other's files
+        return {"folder": listing.directory, "owner": owner, "entries": listing.entries}
+
+    if listing := await listing_of(""):
+        request["context"] = listing
     else:
         request |= {"archive": True, "url": spec.context}
     for name, value in spec.named.items():
         if value.startswith(IMAGE):
             request.setdefault("images", {})[name] = value.removeprefix(IMAGE)
-        elif listing := await source.listing(name, await asyncio.to_thread(copied_patterns, text, name)):
-            request.setdefault("folders", {})[name] = _encode_listing(listing)
+        elif listing := await listing_of(name):
+            request.setdefault("folders", {})[name] = listing
         else:
             request.setdefault("urls", {})[name] = value
     if source.has_credentials:
         request["has_credentials"] = True
     # A cache never fails a build. An old node may ignore it, and `build_and_push` then warns.
     return {"version": lowest_version(request.keys() - {"cache_to"}), **request}
-
-
-def _encode_listing(listing: BuildListing) -> dict[str, object]:
-    return {"folder": listing.directory, "owner": listing.owner, "entries": listing.entries}

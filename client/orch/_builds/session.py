@@ -17,11 +17,22 @@ from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.session import SessionBroken
 from orch_model.builds.spec import BuildResult
 from orch_proto import defaults
-from orch_rpc.errors import OrchError, Unavailable, from_call_error
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, from_call_error
 from orch_support.cancellation import first_error_group
 
 #: Receives the progress. If it returns an awaitable, the build waits for that.
 OnEvent = Callable[[BuildEvent], object] | None
+
+
+class WholeContextNeeded(FailedPrecondition):
+    """The node cannot build with only the paths that the Dockerfile reads."""
+
+
+async def report(on_event: OnEvent, event: BuildEvent) -> None:
+    """Passes an event on, and waits if its receiver asks for that."""
+    handled = on_event(event) if on_event else None
+    if inspect.isawaitable(handled):
+        await handled
 
 
 class ClientSession:
@@ -81,7 +92,7 @@ class ClientSession:
             buffer += data
             for kind, content in protocol.take_frames(buffer):
                 if kind == protocol.EVENT:
-                    await self._report(_parse_event(protocol.parse_json(content)))
+                    await report(self._on_event, _parse_event(protocol.parse_json(content)))
                 elif kind == protocol.NEED:
                     needs.put_nowait(self._requested_files(protocol.parse_json(content)))
                 elif kind == protocol.QUESTION:
@@ -99,11 +110,6 @@ class ClientSession:
         async with self._writing:
             with suppress(ConnectionError):  # what the builder has sent says why
                 await self._write(frames)
-
-    async def _report(self, event: BuildEvent) -> None:
-        handled = self._on_event(event) if self._on_event else None
-        if inspect.isawaitable(handled):
-            await handled
 
     async def _upload(self, needs: asyncio.Queue[tuple[str, list[int] | None]]) -> None:
         await self._send(protocol.frame(protocol.REQUEST, protocol.encode_json(self._request)))
@@ -156,6 +162,11 @@ class ClientSession:
 
     def _failure(self, fields: object) -> OrchError:
         match fields:
+            case {"needs_whole_context": True} if self._request.get("is_partial"):
+                return WholeContextNeeded(self._what)
+            # A node of 0.1.0 refuses a partial listing before it asks for files.
+            case {"code": "FAILED_PRECONDITION"} if self._request.get("is_partial") and "" in self._unsent:
+                return WholeContextNeeded(self._what)
             case {"code": str(code), "message": str(message)}:
                 error = from_call_error(code, message)
                 # Clients of the classic builder compare the whole message.
@@ -177,8 +188,8 @@ def _parse_event(fields: object) -> BuildEvent:
 
 def _parse_result(result: object) -> BuildResult:
     match result:
-        case {"id": image_id, "digest": digest, "manifests": dict(manifests)}:
-            return BuildResult(_parse_digest(image_id), _parse_digest(digest) if digest else "", manifests)
+        case {"id": image_id, "digest": digest, "manifests": dict(manifests), "local_bases": dict(bases)}:
+            return BuildResult(_parse_digest(image_id), _parse_digest(digest) if digest else "", manifests, bases)
         case {"id": image_id}:  # from a node of 0.1.0
             return BuildResult(_parse_digest(image_id))
     raise SessionBroken("the node sent an invalid result")

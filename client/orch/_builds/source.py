@@ -37,7 +37,7 @@ class BuildSource:
         return None
 
     async def listing(self, _context: str, _paths: Sequence[str] | None, /) -> BuildListing | None:
-        """Lists a context. If paths or patterns are given, the build reads only those.
+        """Lists a context. Unless the paths are None, the build reads only those paths or patterns, if any.
 
         None means that the node fetches the context's URL. A main context without a URL comes from `archive`.
         """

@@ -6,74 +6,52 @@ import asyncio
 import os
 import socket
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from orch._builds.local_source import local_source
-from orch._builds.request import encode_request
 from orch._builds.session import ClientSession, OnEvent
 from orch._builds.source import BuildSource
 from orch._builds.used_registries import used_registries
-from orch._connection.connection import Connection, check_socket
+from orch._connection.connection import Connection
 from orch._connection.contexts import Context
 from orch._connection.targets import find_target
 from orch._node_stream import node_stream
-from orch_model.builds.events import BuildEvent
 from orch_model.builds.session import PART_BYTES, SOCKET_NAME
-from orch_model.builds.spec import Build, BuildResult
+from orch_model.builds.spec import BuildResult
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
-from orch_rpc.errors import Cancelled, OrchError
+from orch_rpc.errors import Cancelled, OrchError, OutcomeUnknown, Unavailable
 
 _OUTCOME_WAIT_S: Final = 2.0
+#: Runs an encoded request on a builder.
+Transport = Callable[[dict[str, Any], BuildSource, OnEvent], Awaitable[BuildResult]]
 
 
-async def build_locally(
-    build: Build, host: str | Context = "", *, on_event: Callable[[BuildEvent], object] | None = None
-) -> BuildResult | None:
-    """Builds an image on this machine. Unlike `Images.build`, it needs no manager, so it also works on a worker.
+class RelayLost(Unavailable):
+    """The relay of a running build has broken, as it does when the leader changes."""
 
-    Args:
-        build: what to build.
-        host: as in `connect`. The builder's socket is next to the manager's.
-        on_event: receives the progress.
 
-    Returns:
-        The result, or None if `host` is remote, no builder listens, or the build pushes. Only `Images.build` can
-        push, because the audit log must see it.
+@contextmanager
+def local_transport(host: str | Context) -> Iterator[Transport | None]:
+    """Yields the transport to this machine's builder, or None if `host` is remote or no builder listens."""
+    unused = _connect_builder(host)
 
-    Raises:
-        OrchError: as in `Images.build`.
-    """
-    # A node without a manager cannot write a cache, but that must not fail its build.
-    if build.push or (build.cache_to and _has_manager(host)):
-        return None
-    builder = connect_builder(host)
-    if builder is None:
-        return None
-    with builder:
-        async with local_source(build) as source:
-            request = await encode_request(build, source, progress=on_event is not None)
+    async def run(request: dict[str, Any], source: BuildSource, on_event: OnEvent) -> BuildResult:
+        nonlocal unused
+        builder, unused = unused or _connect_builder(host), None
+        if builder is None:
+            raise Unavailable("cannot build the image", "the builder has stopped", "check that orchd is running")
+        with builder:
             return await run_on_socket(builder, request, source, on_event)
 
-
-def _has_manager(host: str | Context) -> bool:
-    """Returns whether a manager listens on a local socket. One that was killed leaves the socket behind."""
-    target = find_target(host)
-    if not isinstance(target, str):
-        return False
-    try:
-        check_socket(target, "the manager", "")
-    except OrchError:
-        return False
-    return True
+    with unused or nullcontext():
+        yield run if unused else None
 
 
-def connect_builder(host: str | Context) -> socket.socket | None:
-    """Returns a connection to this machine's builder, or None if `host` is remote or no builder listens."""
+def _connect_builder(host: str | Context) -> socket.socket | None:
     manager_socket = find_target(host)
     if not isinstance(manager_socket, str) or sys.platform == "win32":
         return None
@@ -121,12 +99,18 @@ async def run_through_manager(
         logins = None if node.role == NODE_ROLE_MANAGER else registries
         node = node.id
     async with node_stream(connection, RelayCall(image_build=call), f"build the image {name}".rstrip(), node) as stream:
-        has_ended = False
+        has_begun = has_ended = False
 
         async def read() -> bytes:
-            nonlocal has_ended
+            nonlocal has_begun, has_ended
             while not has_ended:
-                output = await stream.receive()
+                try:
+                    output = await stream.receive()
+                except (OutcomeUnknown, Unavailable) as error:
+                    if has_begun:
+                        raise RelayLost(error.what, error.why, "build again; finished steps are cached") from error
+                    raise
+                has_begun = True
                 has_ended = output.HasField("result")
                 if output.data:
                     return output.data

@@ -1,7 +1,7 @@
-"""Finds the part of a named build context that a Dockerfile copies, so that the rest is not sent to the node.
+"""Finds the part of a build context that a Dockerfile reads, so that the rest is not sent to the node.
 
 BuildKit also transfers only the paths that a build uses. This is what makes a large directory usable as a context.
-Only plain COPY lines select a part. Any other use of the context selects everything.
+Only literal sources select a part. Any other use of the context selects everything.
 """
 
 from __future__ import annotations
@@ -18,34 +18,49 @@ from orch_model.builds.file_patterns import component_regex
 _PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
 #: A variable, a quote or an escape character can hide a reference to a context.
 _INDIRECT = frozenset("$\"'\\`")
+_EVERYTHING = "."
+_URL_SCHEMES = ("http://", "https://")
+#: buildx gets them in the headers of a call.
+_PATTERNS_MAX = 200
 #: The limit that Linux applies to one lookup; see path_resolution(7).
 _LINKS_MAX = 40
 
 
 def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
-    """Returns the sources of every ``COPY --from=name``, or None if the build may read other parts of that context."""
+    """Returns the paths and patterns that a Dockerfile reads from a context, or None if it may read anything.
+
+    The main context has the empty name. The triggers of base images do not count, because only the node knows them.
+    """
     try:
-        instructions = parse(dockerfile).instructions
+        words = [word for item in parse(dockerfile).instructions for word in _sources(item, name.lower())]
     except DockerfileError:
         return None  # the node reports it
-    patterns: list[str] = []
-    for item in instructions:
-        if item.keyword == "COPY" and item.flags.get("from", "").lower() == name.lower():
-            if item.json_form or "**" in item.text or not all(map(_PLAIN_WORD.fullmatch, item.args)):
-                return None
-            patterns += item.args[:-1]
-        elif _may_read(item, name):
-            return None
-    return patterns or None
+    patterns = list(dict.fromkeys(words))
+    if len(patterns) > _PATTERNS_MAX or not all(map(_selects_a_part, patterns)):
+        return None
+    return patterns
 
 
-def _may_read(item: Instruction, name: str) -> bool:
-    if item.keyword == "ONBUILD":
-        return "from=" in item.text.lower()
-    base = item.args[0] if item.keyword == "FROM" else ""
-    words = (base, item.flags.get("from", ""), *item.repeated.get("mount", ()))
-    sources = (source.lower() for source in (base, *mount_specs.origins(item)))
-    return name.lower() in sources or not _INDIRECT.isdisjoint("".join(words))
+def _selects_a_part(word: str) -> bool:
+    return bool(_PLAIN_WORD.fullmatch(word)) and "**" not in word and bool(posixpath.normpath(word).strip("/."))
+
+
+def _sources(item: Instruction, name: str) -> list[str]:
+    """Returns what an instruction may read from a context."""
+    if item.keyword == "FROM":
+        return [_EVERYTHING] if name and _may_name(item.args[0], name) else []
+    if item.keyword in ("COPY", "ADD") and _may_name(item.flags.get("from", ""), name):
+        is_heredoc = bool(item.heredocs) and not item.json_form
+        local = (word for word in item.args[:-1] if not (item.keyword == "ADD" and word.startswith(_URL_SCHEMES)))
+        return [word for word in local if not (is_heredoc and word.startswith("<<"))]
+    if not _INDIRECT.isdisjoint("".join(item.repeated.get("mount", ()))):
+        return [_EVERYTHING]
+    mounts = mount_specs.read(item, "/", lambda text: text, DockerfileError)
+    return [each.source for each in mounts if each.origin.lower() == name and (each.kind == "bind" or each.origin)]
+
+
+def _may_name(word: str, name: str) -> bool:
+    return word.lower() == name or not _INDIRECT.isdisjoint(word)
 
 
 class UsedPaths:

@@ -1,7 +1,8 @@
 """Finds the registries that a build uses, so that a worker receives only the credentials it needs.
 
 The node also parses the Dockerfile, but cannot be trusted to choose which credentials it receives. If the scan misses a
-registry, the node has to use its own credentials.
+registry, the node has to use its own credentials. The gateway scans the Dockerfiles of all its clients, so this search
+has a fixed cost, and gives up where `orch_model.builds.order.used_images` is exact.
 """
 
 from __future__ import annotations

@@ -10,8 +10,9 @@ from typing import Final
 from orch._connection.connection import Connection
 from orch._images.transfer import TransferProgress, transfer
 from orch._node_calls import ask_nodes
+from orch_model.images.references import unambiguous
 from orch_proto.control_pb2 import NodeResponse
-from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
+from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, ImageSummary, NodeCall, RelayCall
 from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 from orch_support.cancellation import TaskGroup
 
@@ -34,6 +35,14 @@ class DeliveryResult:
 def inspect_call(reference: str) -> NodeCall:
     """Returns the call that looks for an image on a node."""
     return NodeCall(image_inspect=ImageInspectCall(reference=reference))
+
+
+async def current_image(connection: Connection, name: str) -> ImageSummary | None:
+    """Returns the image that got a name last, among the ready nodes that are a trusted source for that name."""
+    responses = await ask_nodes(connection, inspect_call(unambiguous(name)), f"look for the image {name}")
+    images = (each.result.image_inspect.image for each in responses if each.result.HasField("image_inspect"))
+    trusted = (image for image in images if not image.unconfirmed)
+    return max(trusted, key=lambda image: image.tagged_at_unix_ms, default=None)
 
 
 async def deliver(

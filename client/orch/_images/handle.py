@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
+from orch._builds.attempts import JoinedProgress, run_to_end
 from orch._builds.local_source import local_source
 from orch._builds.platforms import build_and_push, without_unwritable_caches
-from orch._builds.request import encode_request
+from orch._builds.session import OnEvent, report
 from orch._builds.source import BuildSource
-from orch._builds.transports import connect_builder, run_on_socket, run_through_manager
+from orch._builds.transports import local_transport, run_through_manager
 from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
-from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_of
+from orch._images.delivery import DeliveryResult, current_image, deliver, inspect_call, source_of
 from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
 from orch._node_calls import NodeResult, call_nodes
-from orch_model.builds.events import BuildEvent
+from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build, BuildResult
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, RelayCall
+from orch_rpc.errors import OrchError
+
+#: A build needs neither a quorum nor the other nodes, so it does not wait long for them.
+_BASES_WAIT_S: Final = 2.0
 
 
 class Images:
@@ -294,18 +300,33 @@ class Images:
             PermissionDenied: the user may not assign the name or push, or a step needs a privilege that is denied.
             Unavailable: the connection to the builder was lost.
         """
+        result = await self._build(build, source, node, on_event)
+        if on_event:
+            await self.warn_of_newer_bases(result, on_event)
+        return result
+
+    async def warn_of_newer_bases(self, result: BuildResult, on_event: Callable[[BuildEvent], object]) -> None:
+        """Reports each image that a build has used although a deploy would choose another node's. `build` calls it."""
+        with suppress(OrchError, TimeoutError):
+            async with asyncio.timeout(_BASES_WAIT_S):
+                for name, image_id in result.local_bases.items():
+                    newest = await current_image(self._connection, name)
+                    if newest and newest.id != image_id:
+                        node = newest.node_hostname
+                        advice = f"to build on that one, first run: orch push --to-cluster --node {node} {name}"
+                        text = f"this build has used an older {name} than {node} has; {advice}"
+                        await report(on_event, BuildEvent(BuildEventKind.WARNING, 0, text))
+
+    async def _build(self, build: Build, source: BuildSource | None, node: str, on_event: OnEvent) -> BuildResult:
         socket = "" if node else self._connection.local_socket
         if socket and build.cache_to and not build.push:
             build = await without_unwritable_caches(self._connection, build, on_event)
         async with nullcontext(source) if source else local_source(build) as opened:
             if build.writes_to_registry:
                 return await build_and_push(self._connection, build, opened, node, on_event)
-            request = await encode_request(build, opened, progress=on_event is not None)
-            builder = connect_builder(socket) if socket else None
-            if builder is None:
-                return await run_through_manager(self._connection, node, request, opened, on_event)
-            with builder:
-                return await run_on_socket(builder, request, opened, on_event)
+            with local_transport(socket) if socket else nullcontext() as local:
+                transport = local or partial(run_through_manager, self._connection, node)
+                return await run_to_end(build, opened, transport, JoinedProgress(on_event))
 
     async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
         """Returns the builds that `build_and_deliver` would run, in their order.

@@ -9,16 +9,14 @@ from dataclasses import dataclass, replace
 from orch._builds.local_source import local_source, require_secrets
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
-from orch._images.delivery import deliver, inspect_call
+from orch._images.delivery import current_image, deliver
 from orch._images.transfer import TransferProgress
-from orch._node_calls import ask_nodes
 from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile.parser import parse
 from orch_model.builds.errors import DockerfileError
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.order import OrderedBuild, base_label, order_builds, used_images
 from orch_model.builds.spec import Build, BuildResult, is_remote
-from orch_model.images.references import unambiguous
 from orch_proto.node_pb2 import ImageSummary
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -43,7 +41,7 @@ async def plan_builds(connection: Connection, builds: Sequence[Build], *, always
     distinct = list(by_name.values())
     wanted = {build.image for build in distinct if always or build.always}
     others = [build.image for build in distinct if build.image not in wanted]
-    found = await asyncio.gather(*(_current_image(connection, image) for image in others))
+    found = await asyncio.gather(*(current_image(connection, image) for image in others))
     wanted.update(image for image, current in zip(others, found, strict=True) if current is None)
     existing = {image: current for image, current in zip(others, found, strict=True) if current}
     for image in existing:
@@ -73,7 +71,7 @@ async def run_builds(
     pins: dict[str, str] = {}
     existing = {base for each in builds for base in each.bases.values()} - {each.build.image for each in builds}
     for base in sorted(existing):
-        current = await _current_image(connection, base)
+        current = await current_image(connection, base)
         if current is None:
             continue
         image_ids[base] = current.id
@@ -100,14 +98,6 @@ def _changed_base(image: str, existing: Mapping[str, ImageSummary]) -> str:
         if labels.get(base_label(image, base), current.id) != current.id:
             return base
     return ""
-
-
-async def _current_image(connection: Connection, name: str) -> ImageSummary | None:
-    """Returns the image that got a name last, among the ready nodes that are a trusted source for that name."""
-    responses = await ask_nodes(connection, inspect_call(unambiguous(name)), f"look for the image {name}")
-    images = (each.result.image_inspect.image for each in responses if each.result.HasField("image_inspect"))
-    trusted = (image for image in images if not image.unconfirmed)
-    return max(trusted, key=lambda image: image.tagged_at_unix_ms, default=None)
 
 
 async def _read_uses(connection: Connection, builds: Sequence[Build], wanted: set[str]) -> dict[str, dict[str, str]]:

@@ -11,6 +11,9 @@ payload. Frames are sent in this order:
 
 A main context without a listing is a URL, or else the client sends it after NEED as one archive.
 
+A listing may have only the paths that the Dockerfile reads. If an ``ONBUILD`` trigger may read more, the FAILURE has
+`needs_whole_context`, and the client starts again.
+
 The node asks for a secret, a login or the presence of an SSH agent when it needs one. It sends a QUESTION, which is the
 JSON `[topic, name]`, and waits for the ANSWER before it asks again. Clients of 0.1.0 put all three in their request.
 

@@ -141,6 +141,8 @@ class BuildResult:
     digest: str = ""
     #: What the next run needs. It is None if the node is too old to push.
     manifests: PushedManifests | None = field(default=None, repr=False, compare=False)
+    #: The ID of each image that the build has used by a tag that no registry has given it, by that tag.
+    local_bases: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
 
 
 def decode_dockerfile(data: bytes) -> str:

@@ -31,7 +31,6 @@ from orch_proto.node_pb2 import CallError, LogLines, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.audit_wording import node_call_action, task_action
 from orch_rpc.authorization import current_call
-from orch_rpc.caller_categories import is_admin
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 
 _Context = Any
@@ -133,9 +132,8 @@ class StreamApi:
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
         if first.start.call.HasField("image_build"):
-            node_id = self._build_node_id(call.caller.team, node_id, is_chosen=bool(reference))
-            if not is_admin(call.caller):  # Only administrators push, but a cache never fails a build.
-                first.start.call.image_build.ClearField("caches")
+            is_chosen = bool(reference) and not first.start.call.image_build.is_automatic
+            node_id = self._build_node_id(call.caller.team, node_id, is_chosen=is_chosen)
         call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
         await in_thread(self._store, lambda: confine_image_call(self._store, call.caller, first.start.call))
         if first.start.call.WhichOneof("call") in ("image_build", "image_load"):  # only the node sees their names
@@ -152,14 +150,20 @@ class StreamApi:
     def _build_node_id(self, team: str, node_id: str, *, is_chosen: bool) -> str:
         """Returns the node for a build. Its steps are containers, so they keep to the team's placement."""
         constraints = tuple(team_of(self._store, team).constraints)
-        broken = first_violated(constraints, self._store.get(Node, node_id) or Node())
+        wanted = self._store.get(Node, node_id) or Node()
+        broken = first_violated(constraints, wanted)
         if not broken:
             return node_id
         if is_chosen:
             why = f"team {team} runs only on nodes with {broken}"
             advice = "use orch build without --node, which chooses a node"
             raise FailedPrecondition(f"cannot build on {self._hostname(node_id)}", why, advice)
-        for node in sorted(self._store.all(Node), key=name_of):  # always the same one, which has the cache
+
+        def preference(node: Node) -> tuple[bool, str]:
+            """Always finds the same node, which has the cache."""
+            return node.description.platform.architecture != wanted.description.platform.architecture, name_of(node)
+
+        for node in sorted(self._store.all(Node), key=preference):
             if not task_states.unschedulable_reason(node) and not first_violated(constraints, node):
                 return node.id
         why = f"no active node meets the constraints of team {team}: {', '.join(constraints)}"

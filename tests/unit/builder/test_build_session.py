@@ -1,5 +1,6 @@
 """Build sessions between client and node: context upload and caching."""
 
+import asyncio
 import json
 import os
 import socket
@@ -7,12 +8,17 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from building import build_over, request_of
-from orch import BuildEvent, BuildEventKind, FailedPrecondition, InvalidArgument
+from orch import BuildEvent, BuildEventKind, BuildResult, BuildSource, FailedPrecondition, InvalidArgument
+from orch._builds.attempts import JoinedProgress, run_to_end
 from orch._builds.listing import list_directory, read_ignore_rules
+from orch._builds.local_source import local_source
+from orch._builds.session import OnEvent
+from orch._builds.transports import run_on_socket
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.errors import BuildError
@@ -209,7 +215,7 @@ def test_named_contexts(node: Node, tmp_path: Path) -> None:
         "FROM other\nCOPY --from=one / /all\n"
     )
     assert node.build(dockerfile, named=named) == ["/all/a", "/all/one/o", "/o"]
-    assert node.sent == [b"O"]
+    assert node.sent == [b"A", b"O"]
     assert node.build(dockerfile, named=named) == ["/all/a", "/all/one/o", "/o"]
     assert node.sent == []
 
@@ -304,9 +310,34 @@ def test_context_is_never_written_through_a_link(tmp_path: Path, change: str) ->
 
 def test_an_old_node_refuses_only_what_it_would_ignore() -> None:
     """It never asks for a secret, so a build that has one needs the new version. No secret is in the request."""
-    assert request_of(Build("", inline="FROM scratch", labels={"a": "b"}))["version"] == 1
-    request = request_of(Build("", inline="FROM scratch", secrets={"unused": b"x"}))
+    whole = "FROM scratch\nCOPY . /"
+    assert request_of(Build("", inline=whole, labels={"a": "b"}))["version"] == 1
+    request = request_of(Build("", inline=whole, secrets={"unused": b"x"}))
     assert (request["version"], "unused" in json.dumps(request)) == (protocol.VERSION, False)
+
+
+def test_an_old_node_gets_the_whole_context(tmp_path: Path) -> None:
+    """It would run the triggers of a base image on a partial one, so it refuses that, and the client starts again."""
+    (tmp_path / "unused").touch()
+    listings = []
+
+    async def old_node(request: dict[str, Any], source: BuildSource, on_event: OnEvent) -> BuildResult:
+        listings.append([entry[0] for entry in request["context"]["entries"]])
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            if request["version"] == 1:
+                BuildSession(theirs).send_json(protocol.RESULT, {"id": "sha256:0"})
+            else:
+                BuildSession(theirs).send_json(protocol.FAILURE, {"code": "FAILED_PRECONDITION", "message": "no"})
+            ours.settimeout(0)
+            return await run_on_socket(ours, request, source, on_event)
+
+    async def run() -> BuildResult:
+        build = Build(str(tmp_path), inline="FROM base")
+        async with local_source(build) as source:
+            return await run_to_end(build, source, old_node, JoinedProgress(None))
+
+    assert (asyncio.run(run()).image_id, listings) == ("sha256:0", [[], ["unused"]])
 
 
 def test_an_old_client_is_not_asked() -> None:

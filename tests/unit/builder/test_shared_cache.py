@@ -4,6 +4,7 @@ import json
 import os
 import socket
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -12,12 +13,14 @@ import pytest
 import urllib3
 
 from building import DirectoryBuilder
+from cluster.playground_driver import wait_for
 from orch_builder.containers.runner import Output, StepCommand
 from orch_builder.inputs.request import BuildRequest
 from orch_builder.steps.publisher import Publisher
 from orch_images.errors import NotPermitted
 from orch_images.layers.merged import MergedTree
 from orch_images.manifests import ACCEPT, OCI_INDEX, OCI_MANIFEST
+from orch_images.registry.credentials import Credentials, Login
 from orch_images.registry.errors import RegistryUnreachable
 from orch_images.registry.pull import pull
 from orch_images.store import ImageStore
@@ -50,13 +53,14 @@ class Node:
             os.utime(self.context / name, (1, 1))
         self.store = ImageStore(directory / "images", durable=False, scope=ImageScope(team))
         self.events: list[BuildEvent] = []
+        self.login: Login | None = None
 
     def build(self, *cache_from: str, may_push: bool = True, **fields: Any) -> Any:
         """Builds with the fields of a request, checks the image, and returns what was pushed."""
         self.events.clear()
         request = BuildRequest(**fields)
         permitted = (*request.push, *request.cache_to) if may_push else ()
-        publisher = Publisher(self.store, request, permitted, lambda _name: None)
+        publisher = Publisher(self.store, request, permitted, lambda _name: self.login)
         self.image = DirectoryBuilder(self.store, NoRunner()).build_directory(
             self.context,
             cache_from=cache_from,
@@ -334,11 +338,23 @@ def test_only_permitted_names_are_pushed(registry: RealRegistry, tmp_path: Path)
         node.build(push=(name,), may_push=False)
     assert not node.events
     node.build(cache_to=(name,), may_push=False)
-    assert "only administrators" in node.warnings[0]
+    assert "build through a manager" in node.warnings[0]
     assert not fetch(registry, "denied/manifests/1")
     pushed = node.build(push=(name,), cache_to=(name,))
     assert "its own tag" in node.warnings[0]
     assert pushed["digest"] == digest(fetch(registry, "denied/manifests/1"))
+
+
+def test_a_team_cannot_write_where_no_login_is_needed(registry: RealRegistry, tmp_path: Path) -> None:
+    """Such a registry would accept any login, and so let the team replace the caches and images of others."""
+    red, name = Node(tmp_path, "red"), f"{registry.host}/cache:1"
+    red.login = Login(registry.host, Credentials("any", "thing"))
+    before = fetch(registry, "cache/manifests/1")
+    with pytest.raises(NotPermitted, match="without a login"):
+        red.build(push=(name,))
+    red.build(cache_to=(name,))
+    assert "without a login" in red.warnings[0]
+    assert fetch(registry, "cache/manifests/1") == before
 
 
 def test_the_last_run_writes_the_indexes(registry: RealRegistry, tmp_path: Path) -> None:
@@ -374,3 +390,35 @@ def test_a_cache_cannot_pass_off_an_upper_layer_as_a_base(copy: Any, tmp_path: P
     build(node, "FROM scratch\nCOPY b /\nCOPY b /link/f\n", copy.name)
     image = build(node, f"{base}COPY b /link/f\n")
     assert MergedTree(node.store.lower_dirs(image)).lookup("/real/f")
+
+
+def test_the_nodes_own_step_does_not_hide_the_later_steps_of_a_cache(copy: CacheCopy, tmp_path: Path) -> None:
+    """A step gives another layer each time that it runs, and the cache has the later steps only for its own."""
+    node = Node(tmp_path)
+    os.utime(node.context / "a", (2, 2))
+    (node.context / "b").write_text("earlier")
+    node.build()
+    (node.context / "b").write_text("B")
+    node.build(copy.name)
+    assert node.cached == STEPS
+
+
+def test_a_step_that_another_build_is_running_runs_once(tmp_path: Path) -> None:
+    """The second build waits and continues with the same layer. Otherwise only one of them would stay cached."""
+    first, second = Node(tmp_path / "first"), Node(tmp_path / "second")
+    second.store = ImageStore(first.store.root, durable=False)
+    os.utime(second.context / "a", (2, 2))
+    adopt = first.store.layers.adopt
+    started = []
+
+    def start_the_second(*arguments: Any) -> Any:
+        if not started:
+            started.append(pool.submit(second.build))
+            wait_for(lambda: any("waiting for another" in event.text for event in second.events), "it to wait")
+        return adopt(*arguments)
+
+    first.store.layers.adopt = start_the_second  # type: ignore[method-assign, assignment]
+    with ThreadPoolExecutor(1) as pool:
+        first.build()
+        started[0].result()
+    assert (first.image.id, first.cached + second.cached) == (second.image.id, STEPS)

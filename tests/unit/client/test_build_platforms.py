@@ -53,6 +53,9 @@ class Cluster:
     async def info(self) -> Any:
         return self
 
+    async def team(self) -> str:
+        return ""
+
     async def ask(self, *_: object) -> Any:
         return self.responses
 

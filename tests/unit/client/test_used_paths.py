@@ -1,4 +1,4 @@
-"""Only the copied part of a named build context is sent to the node."""
+"""Only the used part of a build context is sent to the node."""
 
 from pathlib import Path
 
@@ -21,18 +21,39 @@ def test_sources_of_plain_copy_lines_are_found() -> None:
     [
         "FROM lib",
         "FROM $BASE",
-        "COPY --from=$NAME b /",
+        "COPY --from=$NAME . /",
         "RUN --mount=$MOUNT true",
         "COPY --from=lib $FILE /",
         'COPY --from=lib ["b c", "/"]',
         "COPY --from=lib --parents **/b /",
         "RUN --mount=from=lib,target=/x true",
-        "ONBUILD COPY --from=lib b /",
+        "COPY --from=lib b/../ /",
     ],
 )
 def test_any_other_use_selects_the_whole_context(line: str) -> None:
     """Nothing is left out if the Dockerfile may read the context in another way."""
     assert copied_patterns(f"FROM scratch\nCOPY --from=lib a /\n{line}\n", "lib") is None
+
+
+@pytest.mark.parametrize(
+    ("line", "patterns"),
+    [
+        ("RUN true", []),
+        ('COPY ["a", "b", "/"]', ["a", "b"]),
+        ("ADD a.tar https://example.com/b?c&d /", ["a.tar"]),
+        ("COPY a <<END /\nb\nEND", ["a"]),
+        ("COPY --from=stage . /", []),
+        ("COPY --from=$MAY_BE_EMPTY a /", ["a"]),
+        ("RUN --mount=source=a,target=/a --mount=type=cache,target=/b --mount=type=secret,source=c true", ["a"]),
+        ("RUN --mount=target=/src true", None),
+        ("COPY ./ /", None),
+        ("COPY [ab] /", None),
+        ("COPY $FILE /", None),
+    ],
+)
+def test_the_main_context_is_used_in_part_too(line: str, patterns: list[str] | None) -> None:
+    """An unreadable or huge directory beside the sources, such as a database's, then does no harm."""
+    assert copied_patterns(f"ARG BASE\nFROM $BASE\n{line}\n", "") == patterns
 
 
 def test_matches_are_listed_with_their_links_and_contents(tmp_path: Path) -> None:

@@ -206,7 +206,7 @@ def test_link_that_appears_after_a_lookup_is_not_followed(tmp_path: Path, operat
         "symlink": lambda: writer.symlink("/d/new", "target"),
         "read": file.open,
     }
-    with pytest.raises(ArchiveRefused, match="'d' is not a directory"):
+    with pytest.raises((ArchiveRefused, OSError), match=r"'d' is not a directory|symbolic links"):
         operations[operation]()
     assert [path.name for path in (tmp_path / "outside").iterdir()] == ["file"]
 

@@ -103,7 +103,7 @@ class Job:
             "image.name": ",".join(build.tags),
         }
         reference = result.image_id
-        if _runs_anywhere(build):
+        if self._runs_anywhere(build):
             reference = f"{build.tags[0]}@{result.digest}"
             self._expect_repeats(build)
         return buildkit.FrontendSolveResponse(result=_result(reference))
@@ -127,17 +127,16 @@ class Job:
         )
         with closing(source):
             await backend.bypass_leaderless_manager()
-            node_id = "" if _runs_anywhere(build) else await backend.node_id()
+            node_id = "" if self._runs_anywhere(build) else await backend.node_id()
             return await backend.client.images.build(build, source=source, node=node_id, on_event=self.progress.report)
 
     async def _wait_until_open(self) -> None:
         async with waiting_for("it to open the job"):
             await self._opened.wait()
 
-
-def _runs_anywhere(build: Build) -> bool:
-    """Returns whether each platform may go to a node of its architecture, because the user looks in the registry."""
-    return build.push and bool(build.platforms)
+    def _runs_anywhere(self, build: Build) -> bool:
+        """Returns whether the names will be only in the registry, so that it does not matter which node builds."""
+        return build.push and bool(build.platforms or self._backend.principal.team)
 
 
 def _result(reference: str) -> buildkit.Result:

@@ -88,8 +88,10 @@ class BuildxSource(BuildSource):
         if ignored is None:
             ignored = await self._read_file(directory, ".dockerignore", IGNORE_BYTES_MAX)
         session = await self._session_of(directory)
+        if paths is not None and not paths:  # without any path, buildx would list everything
+            paths = [".dockerignore"]
         call = session.diff_copy(directory, paths=paths or (), excluded=_patterns(ignored or b""))
-        if context in self._transfers:  # from a run that a node has refused
+        if context in self._transfers:  # from an attempt that has not asked for files
             self._transfers[context].close()
         transfer = self._transfers[context] = DirectoryTransfer(call, f"the {what}", self._budget)
         await transfer.read_listing()

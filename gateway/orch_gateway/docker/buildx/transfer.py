@@ -6,8 +6,8 @@ import json
 import os
 import stat
 import time
-from collections import deque
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from orch import FailedPrecondition, InvalidArgument
@@ -24,6 +24,8 @@ _SPECIAL: Final = 1 << 26 | 1 << 25 | 1 << 24 | 1 << 21 | 1 << 19
 _MODE_BITS: Final = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}
 #: The client queues 128 requests, and then stops reading.
 _BATCH_FILES: Final = 100
+#: How much content is collected before it is passed on.
+_READY_BYTES: Final = 256 * 1024
 #: What Python needs for an entry or a chunk, apart from its text.
 _OBJECT_BYTES: Final = 256
 
@@ -50,45 +52,41 @@ class DirectoryTransfer:
     async def read_listing(self) -> None:
         """Fills `entries`."""
         newest_ns = time.time_ns() - RECENT_CHANGE_NS
-        for number in range(ENTRIES_MAX + 1):
-            file = (await self._read(Packet.PACKET_STAT)).stat
-            if not file.path:
-                return
-            if not file.mode & _SPECIAL:
-                entry = _entry(file, newest_ns)
-                size_bytes = _OBJECT_BYTES + 2 * len(json.dumps(entry))  # the request holds copies
-                self._budget.take(size_bytes)
-                self._taken_bytes += size_bytes
-                self.entries.append(entry)
-                self._ids.append(number)
+        for first in range(0, ENTRIES_MAX + 1, _BATCH_FILES):
+            async with self._exchanging():
+                for number in range(first, min(first + _BATCH_FILES, ENTRIES_MAX + 1)):
+                    file = (await self._read(Packet.PACKET_STAT)).stat
+                    if not file.path:
+                        return
+                    if not file.mode & _SPECIAL:
+                        self._add(number, file, newest_ns)
         why = f"it has more than {ENTRIES_MAX} entries"
         raise InvalidArgument(f"cannot use {self._what}", why, "exclude unneeded files in .dockerignore")
+
+    def _add(self, number: int, file: Stat, newest_ns: int) -> None:
+        entry = _entry(file, newest_ns)
+        size_bytes = _OBJECT_BYTES + 2 * len(json.dumps(entry))  # the request holds copies
+        self._budget.take(size_bytes)
+        self._taken_bytes += size_bytes
+        self.entries.append(entry)
+        self._ids.append(number)
 
     async def files(self, positions: Sequence[int]) -> AsyncGenerator[bytes]:
         """Yields the content of files in order, with an empty chunk after each, and ends the transfer."""
         for batch in self._batches(positions):
-            for number in batch:
-                await self._write(Packet(type=Packet.PACKET_REQ, id=number))
-            # The client sends several files at once, but the builder takes them one after the other.
-            early: dict[int, deque[bytes]] = {number: deque() for number in batch}
-            early_bytes = 0
-            for number in batch:
-                while True:
-                    while not early[number]:
-                        packet = await self._read(Packet.PACKET_DATA)
-                        early_bytes += _OBJECT_BYTES + len(packet.data)
-                        if packet.id not in early or early_bytes > defaults.BUILDX_EARLY_BYTES:
-                            why = "buildx has sent more than it had listed"
-                            raise FailedPrecondition(f"cannot use {self._what}", why, "build again once no file grows")
-                        early[packet.id].append(packet.data)
-                    chunk = early[number].popleft()
-                    early_bytes -= _OBJECT_BYTES + len(chunk)
+            async with self._exchanging():
+                for number in batch:
+                    await self._call.write(Packet(type=Packet.PACKET_REQ, id=number))
+            chunks = _OrderedChunks(batch, self._what)
+            while not chunks.is_complete:
+                async with self._exchanging():
+                    while not chunks.is_complete and chunks.ready_bytes < _READY_BYTES:
+                        chunks.add(await self._read(Packet.PACKET_DATA))
+                for chunk in chunks.take_ready():
                     yield chunk
-                    if not chunk:
-                        break
-                del early[number]
-        await self._write(Packet(type=Packet.PACKET_FIN))
-        await self._read(Packet.PACKET_FIN)
+        async with self._exchanging():
+            await self._call.write(Packet(type=Packet.PACKET_FIN))
+            await self._read(Packet.PACKET_FIN)
 
     def close(self) -> None:
         """Ends the call and frees the listing."""
@@ -112,21 +110,63 @@ class DirectoryTransfer:
         if batch:
             yield batch
 
-    async def _write(self, packet: Packet) -> None:
+    @asynccontextmanager
+    async def _exchanging(self) -> AsyncIterator[None]:
+        """Guards several reads or writes. Guarding each would cost as much as the message itself."""
         with client_errors(self._what):
             async with waiting_for(self._what):
-                await self._call.write(packet)
+                yield
 
     async def _read(self, kind: int) -> Packet:
-        with client_errors(self._what):
-            async with waiting_for(self._what):
-                packet = await self._call.read()
+        packet = await self._call.read()
         if isinstance(packet, Packet) and packet.type == kind:
             return packet
         why = "it has broken off the transfer"
         if isinstance(packet, Packet) and packet.type == Packet.PACKET_ERR:
             why = packet.data.decode(errors="replace")
         raise FailedPrecondition(f"cannot get {self._what} from buildx", why)
+
+
+class _OrderedChunks:
+    """Sorts the content of a batch. The client sends several files at once, but the builder takes one at a time."""
+
+    def __init__(self, batch: Sequence[int], what: str) -> None:
+        self._what = what
+        #: The chunks that have come early, for each file that is not complete. The first file is the current one.
+        self._early: dict[int, list[bytes]] = {number: [] for number in batch}
+        self._early_bytes = 0
+        self._ready: list[bytes] = []
+        self.ready_bytes = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return not self._early
+
+    def add(self, packet: Packet) -> None:
+        self._early_bytes += _OBJECT_BYTES + len(packet.data)
+        chunks = self._early.get(packet.id)
+        has_ended = chunks and not chunks[-1]
+        if chunks is None or has_ended or self._early_bytes > defaults.BUILDX_EARLY_BYTES:
+            why = "buildx has sent more than it had listed"
+            raise FailedPrecondition(f"cannot use {self._what}", why, "build again once no file grows")
+        chunks.append(packet.data)
+        self._advance()
+
+    def take_ready(self) -> list[bytes]:
+        ready, self._ready, self.ready_bytes = self._ready, [], 0
+        return ready
+
+    def _advance(self) -> None:
+        while self._early:
+            number, chunks = next(iter(self._early.items()))
+            size_bytes = sum(_OBJECT_BYTES + len(chunk) for chunk in chunks)
+            self._early_bytes -= size_bytes
+            self.ready_bytes += size_bytes
+            self._ready += chunks
+            if not chunks or chunks[-1]:
+                chunks.clear()
+                return
+            del self._early[number]
 
 
 def _entry(file: Stat, newest_ns: int) -> list[Any]:

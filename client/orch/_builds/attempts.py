@@ -1,0 +1,83 @@
+"""Repeats a run that has ended through no fault of its Dockerfile. The steps that it has finished are cached."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from orch._builds.request import encode_request
+from orch._builds.session import OnEvent, WholeContextNeeded, report
+from orch._builds.source import BuildSource
+from orch._builds.transports import RelayLost, Transport
+from orch_model.builds.events import BuildEvent, BuildEventKind
+from orch_model.builds.spec import Build, BuildResult
+
+_LOSSES_MAX: Final = 2
+
+
+async def run_to_end(run: Build, source: BuildSource, transport: Transport, progress: JoinedProgress) -> BuildResult:
+    """Builds one platform on one node, and raises the errors of `Images.build`."""
+    whole = False
+    losses = 0
+    while True:
+        request = await encode_request(run, source, progress=progress.is_wanted, whole=whole)
+        try:
+            return await transport(request, source, progress.show)
+        except WholeContextNeeded:
+            whole = True
+            await progress.start_again("the node needs the whole context")
+        except RelayLost:
+            losses += 1
+            is_upload = request.get("archive") and not request["url"]  # which can be read only once
+            if is_upload or losses > _LOSSES_MAX:
+                raise
+            await progress.start_again("the connection to the node was lost")
+
+
+class JoinedProgress:
+    """Joins the events of a build's runs and attempts, each of which numbers its steps from 1."""
+
+    def __init__(self, on_event: OnEvent) -> None:
+        self._on_event = on_event
+        self._platform = ""
+        self._earlier_steps = 0
+        self._last_step = 0
+        self._running: set[int] = set()
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether anyone receives the events."""
+        return self._on_event is not None
+
+    async def start_again(self, why: str) -> None:
+        """Ends the steps that still run, and says that another attempt follows."""
+        for step in sorted(self._running):
+            await report(self._on_event, BuildEvent(BuildEventKind.OUTPUT, step, "interrupted"))
+            await report(self._on_event, BuildEvent(BuildEventKind.DONE, step, ""))
+        self._running.clear()
+        self._earlier_steps = self._last_step
+        await self.say(BuildEventKind.NOTE, f"building again, because {why}")
+
+    def start_run(self, platform: str) -> None:
+        """Puts the platform in the names of the following steps."""
+        self._platform = platform
+        self._earlier_steps = self._last_step
+
+    async def say(self, kind: BuildEventKind, text: str) -> None:
+        """Shows a text that belongs to no step."""
+        await self.show(BuildEvent(kind, 0, text))
+
+    async def show(self, event: BuildEvent) -> None:
+        """Shows an event of the builder."""
+        if event.step:
+            event = replace(event, step=event.step + self._earlier_steps)
+            self._last_step = max(self._last_step, event.step)
+        if event.kind is BuildEventKind.STARTED:
+            self._running.add(event.step)
+        elif event.kind in (BuildEventKind.CACHED, BuildEventKind.DONE, BuildEventKind.FAILED):
+            self._running.discard(event.step)
+        if event.kind is BuildEventKind.STARTED and self._platform:
+            # As in BuildKit: "[linux/arm64 build 2/4] RUN make".
+            rest = f" {event.text[1:]}" if event.text.startswith("[") else f"] {event.text}"
+            event = replace(event, text=f"[{self._platform}{rest}")
+        await report(self._on_event, event)
