@@ -10,6 +10,8 @@ import socket
 import stat
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -35,6 +37,8 @@ else:
 _log = loggers.get("rpc")
 #: The group whose members may use the Unix sockets of a node.
 SOCKET_GROUP: Final = "orch"
+#: How long after a failed write gRPC may take to report that the caller has gone.
+_CANCELLATION_WAIT_S: Final = 1.0
 _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *COMMON_OPTIONS,
     ("grpc.max_send_message_length", defaults.RESPONSE_BYTES),
@@ -73,14 +77,15 @@ class _ErrorMapper:
         trailers = (*earlier, *error.to_trailers())
         await context.abort(grpc.StatusCode[error.code.name], error.to_details(), trailers)
 
-    async def single(
+    async def run(
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]
     ) -> Any:
         """Runs a coroutine handler, which returns one response or writes a stream through the context."""
         started = time.monotonic()
         code = "OK"
         try:
-            return await behaviour(request, context)
+            async with _expecting_hangup():
+                return await behaviour(request, context)
         except grpc.aio.AbortError:
             code = "ABORTED"
             raise
@@ -93,29 +98,26 @@ class _ErrorMapper:
         finally:
             self._observer(self._method, code, time.monotonic() - started)
 
-    async def stream(
-        self,
-        behaviour: Callable[[Any, Any], AsyncIterator[Any]],
-        request: Any,
-        context: grpc.aio.ServicerContext[Any, Any],
-    ) -> AsyncIterator[Any]:
-        """Runs a handler that is an asynchronous generator."""
-        started = time.monotonic()
-        code = "OK"
-        responses = behaviour(request, context)
-        try:
-            async for response in responses:
-                yield response
-        except (asyncio.CancelledError, GeneratorExit):
-            code = "CANCELLED"
-            raise
-        except Exception as error:
-            code = error.code.name if isinstance(error, OrchError) else "INTERNAL"
-            await self._abort(context, error)
-        finally:
-            if inspect.isasyncgen(responses):
-                await responses.aclose()
-            self._observer(self._method, code, time.monotonic() - started)
+
+@asynccontextmanager
+async def _expecting_hangup() -> AsyncIterator[None]:
+    """Ends a call by its cancellation, instead of an internal error, if the caller hangs up during a write.
+
+    gRPC fails the write first, and cancels the handler a moment later.
+    """
+    try:
+        yield
+    except grpc.aio.InternalError:
+        await asyncio.sleep(_CANCELLATION_WAIT_S)
+        raise
+
+
+async def _write_responses(behaviour: Callable[[Any, Any], Any], request: Any, context: Any) -> None:
+    """Runs a handler that is an asynchronous generator. gRPC itself would log a failed write, and not close it."""
+    async with aclosing(behaviour(request, context)) as responses:
+        async for response in responses:
+            async with _expecting_hangup():  # here, so that the cancellation cannot interrupt the handler's cleanup
+                await context.write(response)
 
 
 async def _refuse_unknown_call(_requests: object, context: Any) -> NoReturn:
@@ -148,15 +150,14 @@ class ErrorInterceptor(Interceptor):
             return None
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+            if inspect.isasyncgenfunction(behaviour):
+                behaviour = partial(_write_responses, behaviour)
+
             # grpc.aio inspects the type of the function, which a partial would hide.
-            async def single(request: Any, context: Any) -> Any:
-                return await mapper.single(behaviour, request, context)
+            async def run(request: Any, context: Any) -> Any:
+                return await mapper.run(behaviour, request, context)
 
-            async def stream(request: Any, context: Any) -> AsyncIterator[Any]:
-                async for response in mapper.stream(behaviour, request, context):
-                    yield response
-
-            return stream if inspect.isasyncgenfunction(behaviour) else single
+            return run
 
         return with_behaviour(handler, wrap)
 
@@ -171,7 +172,7 @@ def with_behaviour(
 
     Args:
         handler: the original method handler.
-        wrap: takes its function and returns one of the same kind (coroutine or asynchronous generator).
+        wrap: takes its function and returns a coroutine function or, if it got one, an asynchronous generator.
         deserializer: replaces the handler's own.
     """
     if handler.request_streaming:

@@ -215,8 +215,8 @@ def test_open_jobs_share_a_memory_limit(attack: Any) -> None:
     attack(scenario)
 
 
-def test_unread_progress_stops_the_build(attack: Any) -> None:
-    """The gateway does not collect the output of a step for a client that does not read it."""
+def test_unread_progress_stops_the_build(attack: Any, playground: Playground) -> None:
+    """The gateway does not collect the output of a step for a client that does not read it. Hanging up is no error."""
     token = secrets.token_hex(8)  # pgrep sees the whole machine
 
     def step_has_stalled() -> bool:
@@ -235,7 +235,13 @@ def test_unread_progress_stops_the_build(attack: Any) -> None:
         building.cancel()
         await asyncio.wait([building])
 
+    def new_log() -> str:
+        return playground.node.log_file.read_bytes()[offset:].decode(errors="replace")
+
+    offset = playground.node.log_file.stat().st_size
     attack(scenario)
+    wait_for(lambda: "method=Control/SendToNode outcome=CANCELLED" in new_log(), "the end of the build's call")
+    assert "Traceback" not in new_log()
 
 
 def test_sessions_belong_to_their_user() -> None:
