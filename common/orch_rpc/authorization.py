@@ -39,7 +39,7 @@ from orch_rpc.errors import (
     from_call_error,
 )
 from orch_rpc.identity import REJOIN
-from orch_rpc.method_access import Method, method_at
+from orch_rpc.method_access import Method, cannot, method_at
 from orch_rpc.request_parsing import parse_request
 from orch_rpc.servers import Interceptor, with_behaviour
 from orch_support.clock import now_unix_ms
@@ -114,10 +114,10 @@ class ServerPolicy:
         """Returns the name of the team that a caller states. Raises OrchError if there is no such team."""
         return caller.team
 
-    def check_scope(self, caller: Caller, method: str, _request: Any, /) -> None:
+    def check_scope(self, caller: Caller, method: str, request: Any, /) -> None:
         """Raises PermissionDenied if a request, or any message of a stream, reaches outside the caller's team."""
         raise PermissionDenied(
-            f"cannot call {method}", f"{caller} is limited to a team", "ask an admin", denial=Denial.SCOPE
+            cannot(method, request), f"{caller} is limited to a team", "ask an admin", denial=Denial.SCOPE
         )
 
     def find(self, _kind: ObjectKind.ValueType, _reference: str, /) -> Any:

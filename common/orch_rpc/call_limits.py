@@ -32,6 +32,8 @@ from orch_rpc.servers import Interceptor
 _REFUSAL_DELAY_S: Final = 0.5
 #: Workers open a relay for every exec, copy and log request, so these calls count less towards the rate limit.
 _RELAY_COST: Final = 0.02
+#: Limits apply before a request is parsed, so their errors cannot say what it asks for.
+_REFUSED: Final = "cannot accept the request"
 
 
 @dataclass(slots=True)
@@ -57,10 +59,6 @@ class _Call:
     @property
     def is_relay(self) -> bool:
         return self.method.startswith("Relay/")
-
-    @property
-    def what(self) -> str:
-        return f"cannot call {self.method}"
 
     @property
     def owner(self) -> str:
@@ -132,14 +130,14 @@ class CallLimits(Interceptor):
         if call.host and call.caller.id:
             self._authenticated(peer, owner, call.caller)
         if call.caller.kind in (CallerKind.LOCAL, CallerKind.MANAGER):
-            yield requests if streams else call.parse(await _read(call, context))
+            yield requests if streams else call.parse(await _read(context))
             return
         call.is_denied = not category_of(call.caller) & method_at(call.path).callers
         if owner not in self._usage:
             self._usage[owner] = _Usage()
         usage = self._usage[owner]
         if usage.calls >= defaults.CALLS_PER_CERTIFICATE:
-            self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "close some of them"))
+            self._refuse(call, Unavailable(_REFUSED, f"{owner} has {usage.calls} open calls", "close some of them"))
         usage.calls += 1
         try:
             data = b"" if streams else await self._receive(call, usage, context)
@@ -155,18 +153,18 @@ class CallLimits(Interceptor):
 
     async def _receive(self, call: _Call, usage: _Usage, context: Any) -> bytes:
         if not call.caller.id:
-            return await _read(call, context)  # The join port limits sizes, streams and connection lifetimes.
+            return await _read(context)  # The join port limits sizes, streams and connection lifetimes.
         try:
             async with asyncio.timeout(defaults.UPLOAD_TIMEOUT_MS / 1000), usage.uploads:
-                data = await _read(call, context)
+                data = await _read(context)
         except TimeoutError:
-            self._refuse(call, Unavailable(call.what, "the request did not arrive in time", "check the connection"))
+            self._refuse(call, Unavailable(_REFUSED, "the request did not arrive in time", "check the connection"))
         if call.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES:
             return b""  # Also keeps a follower from forwarding it to the leader.
         # Relay requests carry image lists.
         limit = defaults.MESSAGE_BYTES if call.is_relay else defaults.SMALL_REQUEST_BYTES
         if call.caller.is_node and len(data) > limit:
-            self._refuse(call, InvalidArgument(call.what, f"a worker's request is limited to {limit} bytes"))
+            self._refuse(call, InvalidArgument(_REFUSED, f"a worker's request is limited to {limit} bytes"))
         return data
 
     async def _check_rate(self, call: _Call) -> None:
@@ -174,7 +172,7 @@ class CallLimits(Interceptor):
         now_s = time.monotonic()
         if self._rate.delay_s(key, now_s):
             await asyncio.sleep(_REFUSAL_DELAY_S)
-            self._refuse(call, Unavailable(call.what, f"{call.owner} calls too often", "try again in a few seconds"))
+            self._refuse(call, Unavailable(_REFUSED, f"{call.owner} calls too often", "try again in a few seconds"))
         if call.caller.kind is not CallerKind.USER:
             self._rate.charge(key, now_s, _RELAY_COST if call.is_relay else 1)
 
@@ -188,8 +186,8 @@ class CallLimits(Interceptor):
         raise error
 
 
-async def _read(call: _Call, context: Any) -> bytes:
+async def _read(context: Any) -> bytes:
     data = await context.read()
     if not isinstance(data, bytes):
-        raise InvalidArgument(call.what, "the call ended without a request")
+        raise InvalidArgument(_REFUSED, "the call ended without a request")
     return data

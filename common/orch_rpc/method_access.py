@@ -78,11 +78,6 @@ class Method:
         """The gRPC path, such as "/orch.v1.Control/Get"."""
         return f"/{self.name}" if "." in self.name else f"/orch.v1.{self.name}"
 
-    @property
-    def short_name(self) -> str:
-        """The name without its service, such as "Get"."""
-        return self.name.rpartition("/")[2]
-
     def describe(
         self, request: Any, find: audit_wording.Finder = audit_wording.find_nothing
     ) -> audit_wording.AuditAction:
@@ -409,6 +404,14 @@ def method_at(path: str) -> Method:
 def method_named(name: str) -> Method:
     """Returns the row for a name such as "Control/Get", or one that denies everyone."""
     return _BY_NAME.get(name) or _unlisted(name)
+
+
+def cannot(name: str, request: Any, find: audit_wording.Finder = audit_wording.find_nothing) -> str:
+    """Returns the first part of a denial, such as "cannot remove stack shop".
+
+    Pass `find` only if the caller may know the names of the objects that the request refers to.
+    """
+    return f"cannot {method_named(name).describe(request, find).text}"
 
 
 def _unlisted(name: str) -> Method:

@@ -294,7 +294,7 @@ def test_nothing_is_ignored_silently(project: Project) -> None:
         ("--build-arg BUILDKIT_SYNTAX=other/frontend", "BUILDKIT_SYNTAX"),
     ):
         refusal = project.refusal(f"build {options} .")
-        assert (name in refusal, "docker buildx create" in refusal) == (True, True), refusal
+        assert (name in refusal, "Use BuildKit" in refusal) == (True, True), refusal
     assert "--cache-to type=gha" in project.refusal("build --cache-to type=gha,url=http://localhost,token=t .")
     assert "--filter" in project.refusal("builder prune -f --filter until=1h")
     assert "cannot read absent" in project.refusal("build -f absent .")
@@ -307,7 +307,7 @@ def test_nothing_is_ignored_silently(project: Project) -> None:
 def test_checks_and_policies_are_refused(newest: Project) -> None:
     """Only BuildKit has a linter, enforces a policy, or reads a remote bake file."""
     assert "--check" in newest.refusal("build --check .")
-    assert "docker buildx create" in newest.refusal("buildx bake git://127.0.0.1:1/a.git")
+    assert "Use BuildKit" in newest.refusal("buildx bake git://127.0.0.1:1/a.git")
     newest.write("Dockerfile.rego", 'package docker\ndecision := {"allow": false}\n')
     assert "a source policy" in newest.refusal("build .")
 
@@ -343,6 +343,8 @@ def test_roles_and_teams_apply_over_tls(project: Project, playground: Playground
         project("rmi kiln_web")
         assert "team kiln builds only" in project.refusal("build -t bank .", member)
         assert "host's network needs" in project.refusal("build --network host .", member)
+        assert "cannot build image" in project.refusal("build --push -t kiln_web .", member)
+        assert "only an admin can" in project.refusal("build -o type=oci,dest=../out.tar .", member)
         assert "denied" in project.refusal("builder prune -f", member)
     name = f"rita-{project.word}"
     reader = user_env(playground, tmp_path, name, "--role=read")

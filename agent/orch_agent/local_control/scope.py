@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_VOLUME
 from orch_rpc.authorization import ServerPolicy, current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import PermissionDenied
-from orch_rpc.method_access import method_named
+from orch_rpc.method_access import cannot, method_named
 
 
 class DaemonPolicy(ServerPolicy):
@@ -45,7 +45,8 @@ def check_local_scope(caller: Caller, method: str, request: Any) -> None:
     names_image = method == "Control/Exec" and request.start.task_call.HasField("image_commit")
     is_open_to_teams = method_named(method).teams_on_worker or reads_node
     if names_image or not is_open_to_teams:
-        raise PermissionDenied(f"cannot serve {method} on a worker", f"{caller} is limited to a team", "use a manager")
+        why = f"{caller} is limited to a team, and this node is a worker"
+        raise PermissionDenied(cannot(method, request), why, "use a manager")
 
 
 def stack_of(item: Task | Network | Secret | Config) -> str:

@@ -12,9 +12,10 @@ import contextvars
 import shlex
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
-from orch_manager.authorization.lookup import find_target, resolve
+from orch_manager.authorization.lookup import find_for_audit, find_target, resolve
 from orch_manager.authorization.ownership import not_shared, out_of_scope
 from orch_manager.state.owners import OWNED_KINDS, may_join, owner_by_name, owner_of, stack_label, team_of
 from orch_manager.state.queries import kind_of, label_of, name_of
@@ -32,7 +33,7 @@ from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, NotFound, PermissionDenied
-from orch_rpc.method_access import Scope, method_named
+from orch_rpc.method_access import Scope, cannot, method_named
 
 _Result = TypeVar("_Result")
 
@@ -94,11 +95,12 @@ class TeamScope:
         if scope is Scope.CHECKED and check is not None:
             check(caller.team, request)
         elif scope not in (Scope.FILTERED, Scope.UNOWNED):
-            raise PermissionDenied(f"cannot serve {method}", f"{caller} is limited to a team", "ask an admin")
+            raise PermissionDenied(cannot(method, request), f"{caller} is limited to a team", "ask an admin")
         for setting in escalations(request):
             why = f"it requests {setting}, which no team may"
             advice = "ask an admin to do it, or leave that out"
-            raise PermissionDenied(f"cannot serve {method}", why, advice, denial=Denial.PRIVILEGES)
+            what = cannot(method, request, partial(find_for_audit, self._reader))  # its objects are the team's
+            raise PermissionDenied(what, why, advice, denial=Denial.PRIVILEGES)
 
     # ---- requests ------------------------------------------------------------------------------------
 

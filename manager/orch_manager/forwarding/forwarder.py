@@ -31,6 +31,7 @@ _Context = Any
 LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]
 #: A trailing metadata key that means the manager is not the leader and the call had no effect.
 NOT_LEADER_KEY: Final = "orch-not-leading"
+_NOT_FORWARDED: Final = "cannot forward the request to the leader"
 _NOT_LEADING: Final = "it is taking over or stepping down"
 _MIN_BACKOFF_S: Final = 0.01
 _MAX_BACKOFF_S: Final = 0.2
@@ -94,7 +95,7 @@ class Forwarder:
         while True:
             found = await self._leader.wait(until_s)
             if found is None:
-                raise self._leader.no_leader_error(_failure_summary(method), caller_of(context), last_failure)
+                raise self._leader.no_leader_error(_NOT_FORWARDED, caller_of(context), last_failure)
             try:
                 if found.here:
                     return await local(request, context)
@@ -107,9 +108,7 @@ class Forwarder:
                 last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
                 # Always try a new leader once, even if the deadline expired while waiting for the old one.
                 if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
-                    raise self._leader.no_leader_error(
-                        _failure_summary(method), caller_of(context), last_failure
-                    ) from error
+                    raise self._leader.no_leader_error(_NOT_FORWARDED, caller_of(context), last_failure) from error
                 has_moved = await self._leader.wait_for_move(found, pause_s)
                 pause_s = _MIN_BACKOFF_S if has_moved else min(pause_s * 2, _MAX_BACKOFF_S)
 
@@ -146,9 +145,9 @@ class Forwarder:
         until_s = self._deadline_s(context)
         found = await self._leader.wait(until_s)
         if found is None:
-            raise self._leader.no_leader_error(_failure_summary(method), caller_of(context))
+            raise self._leader.no_leader_error(_NOT_FORWARDED, caller_of(context))
         if found.here:
-            raise Unavailable(_failure_summary(method), "this manager has just become the leader", "try again")
+            raise Unavailable(_NOT_FORWARDED, "this manager has just become the leader", "try again")
         self._on_call(method.path)
         call = self._channels.get(parse_address(found.address)).stream_stream(method.path, None, None)(
             requests, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
@@ -174,7 +173,7 @@ class Forwarder:
                 self._raise_call_error(method, found.address, error)
             except _RetryableError as retryable:
                 raise Unavailable(
-                    _failure_summary(method), "the leader is changing; nothing was done", "try again"
+                    _NOT_FORWARDED, "the leader is changing; nothing was done", "try again"
                 ) from retryable
         finally:
             moved.cancel()
@@ -213,11 +212,7 @@ class Forwarder:
         if not method.writes:
             raise _RetryableError(why)
         raise OutcomeUnknown(
-            _failure_summary(method),
+            _NOT_FORWARDED,
             f"the leader ({address}) did not answer: {why}",
             "the change may have been applied: check the state before retrying",
         )
-
-
-def _failure_summary(method: Method) -> str:
-    return f"cannot forward {method.short_name} to the leader"

@@ -48,10 +48,10 @@ class ForwardingInterceptor(Interceptor):
         if local is None or method.served_by is ServedBy.HERE:
             return local
         if method.served_by is ServedBy.LEADER:
-            local = with_behaviour(local, lambda handler: self._leader_check.wrap(method, handler))
+            local = with_behaviour(local, self._leader_check.wrap)
         if any(key == FORWARDED_CALLER_KEY for key, _ in handler_call_details.invocation_metadata or ()):
             # Never forward a call twice, or it could loop between two managers.
-            return local if _streams(local) and self._leader.is_local else _leader_only(local, method, self._leader)
+            return local if _streams(local) and self._leader.is_local else _leader_only(local, self._leader)
         if _streams(local):
             return local if self._leader.is_local else self._forwarded_stream(method)
         return self._unary(local, method) if self._leader.is_local else self._forwarded_unary(local, method)
@@ -94,12 +94,12 @@ def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
     return handle
 
 
-def _leader_only(local: Any, method: Method, leader: LeaderTracker) -> Any:
+def _leader_only(local: Any, leader: LeaderTracker) -> Any:
     """Returns a handler for a forwarded call. A follower rejects the call and marks it as safe to retry."""
 
     async def refuse(context: _Context) -> None:
         context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))
-        raise LeaderRequired(f"cannot serve {method.short_name}")
+        raise LeaderRequired("cannot serve the request")
 
     async def handle(request: Any, context: _Context) -> Any:
         if not leader.is_local:

@@ -14,7 +14,6 @@ from orch_consensus.engine import EngineStatus, Role
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.store.write_tracking import observed_writes
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
-from orch_rpc.method_access import Method
 
 _Handler = Callable[[Any, Any], Awaitable[Any]]
 #: Errors that do not depend on the stored state.
@@ -33,7 +32,7 @@ class LeaderCheck:
         self._status = status
         self._read_barrier = read_barrier
 
-    def wrap(self, method: Method, handler: _Handler) -> _Handler:
+    def wrap(self, handler: _Handler) -> _Handler:
         """Wraps a handler so that leadership is confirmed whenever it writes nothing."""
 
         async def handle(request: Any, context: Any) -> Any:
@@ -45,22 +44,22 @@ class LeaderCheck:
                     raise
                 except OrchError:
                     if not writes.any:
-                        await self._confirm(method, term)
+                        await self._confirm(term)
                     raise
             if not writes.any:
-                await self._confirm(method, term)
+                await self._confirm(term)
             return reply
 
         return handle
 
-    async def _confirm(self, method: Method, term: int) -> None:
+    async def _confirm(self, term: int) -> None:
         """Confirms that this manager is still the leader in `term`.
 
         Raises:
             LeaderRequired: it has lost leadership.
             Unavailable: no quorum responded.
         """
-        what = f"cannot serve {method.short_name}"
+        what = "cannot serve the request"
         with translate_errors(what):
             await self._read_barrier()
         status = self._status()

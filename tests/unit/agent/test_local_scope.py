@@ -79,5 +79,6 @@ def test_only_a_manager_lets_a_team_assign_names() -> None:
         ("CallNodes", control.CallNodesRequest(call={"volume_remove": {}})),
         ("SendToNode", control.SendToNodeRequest(start={"call": {"image_load": {}}})),
     ):
-        with pytest.raises(PermissionDenied, match="use a manager"):
+        with pytest.raises(PermissionDenied, match="use a manager") as denial:
             check_local_scope(DEPLOYER, f"Control/{method}", request)
+        assert method not in str(denial.value)

@@ -35,5 +35,5 @@ def test_writes_are_not_retried() -> None:
 def test_clients_repeat_every_list() -> None:
     """Otherwise a lost connection would be reported as a change whose outcome is unknown."""
     for method in method_access.METHODS.values():
-        if method.short_name.startswith("List"):
+        if "/List" in method.name:
             assert method.retried, method.name

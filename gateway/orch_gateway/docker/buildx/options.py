@@ -19,7 +19,7 @@ IMAGE_CONFIG: Final = "containerimage.config"
 LOCAL: Final = "local:"
 #: Starts the URL of a context that is the client's standard input.
 UPLOAD: Final = "http://buildkit-session/"
-USE_BUILDKIT: Final = 'leave it out, or use `docker buildx create`: see "Use BuildKit" in orch\'s guides'
+USE_BUILDKIT: Final = 'leave it out; only an admin can build with it: see "Use BuildKit" in orch\'s guides'
 
 _OPTIONS: Final = {
     "add-hosts", "cache-imports", "context", "dockerfilekey", "filename", "force-network-mode", "frontend.caps",
