@@ -7,7 +7,7 @@ import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
 from orch._backups import Backups
 from orch._builds.source import BuildListing, BuildSource
 from orch._builds.transports import build_locally
-from orch._client import Client, connect, connect_control
+from orch._client import Client, choose_manager, connect, connect_control
 from orch._cluster import ClusterHandle
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
@@ -173,6 +173,7 @@ __all__ = [
     "WriteResult",
     "build_locally",
     "check_stack",
+    "choose_manager",
     "connect",
     "connect_control",
     "connect_daemon",

@@ -139,6 +139,20 @@ async def connect(
         yield Client(Connection(failover, metadata, on_notice=on_notice, local_socket=local_socket))
 
 
+async def choose_manager(context: Context) -> str | None:
+    """Returns the endpoint that `connect` would use now, for programs that take only one address.
+
+    A context's only endpoint is returned without a check. Of several, None is returned if none answers.
+
+    Raises:
+        InvalidArgument: the context is damaged.
+        Unauthenticated: its certificate has expired.
+    """
+    async with _open_channels(context, log_notice) as (channels, _):
+        failover = FailoverChannel(channels, stale=False)
+        return failover.current if await failover.select() else None
+
+
 def own_login() -> str:
     """Returns the name of this process's user, as the Docker API finds it too."""
     try:

@@ -12,7 +12,7 @@ import pytest
 
 from cluster.commands import background
 from cluster.playground_driver import Playground, wait_for
-from gateway.clients import ApiClient
+from gateway.clients import ApiClient, DockerCli
 
 pytestmark = pytest.mark.long
 #: Counts on a worker, and becomes healthy when the test says so.
@@ -98,3 +98,28 @@ def test_commands_survive_the_loss_of_the_leader(
         assert deploy.wait(60) == 0
         shows("events", "gate_web.1 is running")
         assert session.wait(60) != 0
+
+
+def test_docker_env_names_a_manager_that_answers(
+    healthy_cluster: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Docker cannot fail over, so its variables skip a dead manager. If none answers, the command says so."""
+    monkeypatch.setenv("ORCH_CONFIG", str(tmp_path))
+    first, second = (healthy_cluster.node_layout(number).address for number in (1, 2))
+    for name, endpoints in (("both", (first, second)), ("closed", (f"{first}:1", f"{second}:1"))):
+        options = [f"--endpoint={endpoint}" for endpoint in endpoints]
+        context = healthy_cluster.orch("cluster", "user", "add", name, "--role=read", *options, "-o", "-").stdout
+        healthy_cluster.orch("context", "import", name, "-", stdin=context)
+
+    def docker_env(name: str) -> tuple[dict[str, str], str]:
+        result = healthy_cluster.orch("context", "docker-env", name, str(tmp_path / f"docker-{name}"))
+        return dict(line.removeprefix("export ").split("=") for line in result.stdout.splitlines()), result.stderr
+
+    env, warning = docker_env("closed")
+    assert (env["DOCKER_HOST"], "no manager" in warning) == (f"tcp://{first}:2376", True)
+    healthy_cluster.power_off(1)
+    healthy_cluster.leader()
+    env, warning = docker_env("both")
+    assert (env["DOCKER_HOST"], warning) == (f"tcp://{second}:2376", "")
+    docker = DockerCli(healthy_cluster)
+    wait_for(lambda: "node-2" in docker("node", "ls", env=env | {"NO_PROXY": "*"}, ok=False).stdout, "docker's answer")

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from orch import DEFAULT_CONTEXT, Context, ContextStore, OrchError, default_host, dial_stdio
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note, print_error
+from orch import DEFAULT_CONTEXT, Context, ContextStore, OrchError, choose_manager, default_host, dial_stdio
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note, print_error, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import write_context
 from orch_cli.output.inspection import add_inspect_options, print_inspected
@@ -239,7 +239,7 @@ def _configure_docker_env(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--replace", action="store_true", help="overwrite other certificates in the directory")
 
 
-def _run_docker_env(arguments: argparse.Namespace) -> int:
+async def _run_docker_env(arguments: argparse.Namespace) -> int:
     context = ContextStore().load(arguments.name)
     if context.ssh_url:
         print(f"export DOCKER_HOST={shlex.quote(_docker_url(context.ssh_url))}")
@@ -263,7 +263,11 @@ def _run_docker_env(arguments: argparse.Namespace) -> int:
             write_file(path, text.encode())
     except OSError as error:
         raise CliError(f"cannot write to {directory}", str(error), "choose another directory") from error
-    address = Address(parse_address(context.endpoints[0]).host, arguments.port or defaults.DOCKER_TLS_PORT)
+    endpoint = await choose_manager(context)
+    if endpoint is None:  # a firewall may pass only Docker's port
+        endpoint = context.endpoints[0]
+        warn(f"no manager of the context {context.name} answers, so DOCKER_HOST names the first")
+    address = Address(parse_address(endpoint).host, arguments.port or defaults.DOCKER_TLS_PORT)
     print(f"export DOCKER_HOST={shlex.quote(f'tcp://{address}')}")
     print("export DOCKER_TLS_VERIFY=1")
     print(f"export DOCKER_CERT_PATH={shlex.quote(str(directory))}")

@@ -187,6 +187,11 @@ class FailoverChannel:
         self._failed = ""
         self._answered_s: dict[str, float] = {}
 
+    @property
+    def current(self) -> str:
+        """The socket or address of the selected manager."""
+        return self._current
+
     async def select(self) -> bool:
         """Selects a manager with a quorum, falling back to any that responds. Returns whether one was found."""
         if len(self._channels) == 1:
