@@ -47,7 +47,7 @@ BUILD: Final[Table] = {
     "provenance": accept("orch does not generate attestations"),
     "sbom": accept("orch does not generate attestations"),
     "additional_contexts": supported(LABELS, "directories, Git URLs, service:NAME, docker-image://IMAGE"),
-    "extra_hosts": supported(LABELS | Shape.MULTI, "host-gateway is 127.0.0.1, as steps run on the node's network"),
+    "extra_hosts": supported(LABELS | Shape.MULTI, "host-gateway is the node's address"),
     "isolation": warn("Windows only"),
     "network": supported(note="default, host or none"),
     "no_cache_filter": supported(Shape.LIST | SCALAR, "stages to build without the cache"),
