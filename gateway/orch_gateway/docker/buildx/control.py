@@ -67,6 +67,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         self._pushed = pushed
         self._backend = backend
         self._client = client
+        self._workers: buildkit.ListWorkersResponse | None = None
         #: A job lasts as long as one of its calls.
         self._jobs = WeakValueDictionary[str, Job]()
         self._methods = {
@@ -147,7 +148,9 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         return buildkit.WorkerRecord(id=node.node_id, labels=labels, platforms=[own])
 
     async def _list_workers(self, _request: object, _context: _Context) -> buildkit.ListWorkersResponse:
-        return buildkit.ListWorkersResponse(records=[await self._worker()])
+        if self._workers is None:  # buildx asks several times before each build
+            self._workers = buildkit.ListWorkersResponse(records=[await self._worker()])
+        return self._workers
 
     async def _ping(self, _request: object, _context: _Context) -> buildkit.PongResponse:
         return buildkit.PongResponse(
