@@ -210,6 +210,7 @@ def measure_shared_cache(playground: Playground, docker: Docker, context: Path, 
 
 def build_application_with(docker: Docker, context: Path, *args: str) -> tuple[float, int]:
     """Returns the seconds that the build takes, and how many of its steps were cached."""
+    os.sync()  # orch syncs its layers, and would otherwise wait for what BuildKit has left unwritten
     started = time.perf_counter()
     progress = docker("build", "--progress", "plain", "-t", "application:1", *args, context)
     return time.perf_counter() - started, len(set(re.findall(r"^#(\d+) CACHED$", progress, re.MULTILINE)))

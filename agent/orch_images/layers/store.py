@@ -12,6 +12,7 @@ import os
 import secrets
 import tempfile
 from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -227,7 +228,12 @@ class LayerStore:
         `tree` must be inside a directory from `stage` and no longer exists afterwards. See `unpack` for `parents`.
         """
         digest = hashlib.sha256()
-        written = write_layer(str(tree), digest.update)
+        with ThreadPoolExecutor(1, thread_name_prefix="sync") as pool:
+            # The disk works while the layer is hashed, which leaves little for the sync of `_commit`.
+            syncing = pool.submit(files.sync_tree, tree) if self._durable else None
+            written = write_layer(str(tree), digest.update)
+        if syncing:
+            syncing.result()
         diff_id = f"sha256:{digest.hexdigest()}"
         chain_id = digests.of_bytes(f"{parent_chain} {diff_id}".encode()) if parent_chain else diff_id
         present = self._repacked(tree, diff_id, chain_id, parents) if self._repack else self.get(chain_id)
