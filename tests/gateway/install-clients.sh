@@ -81,6 +81,12 @@ fi
 
 [ "$1" = --long ] || exit 0
 
+# Debian 13's version, which has its own copy of buildx.
+prefix=/var/cache/orch-tests/compose-2
+if [ ! -x "$prefix/bin/docker-compose" ] && command -v micromamba >/dev/null; then
+  micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge docker-compose=2.26
+fi
+
 # fetch_tests NAME REPOSITORY COMMIT: integration tests are only in a client's repository.
 fetch_tests() {
   local prefix=/var/cache/orch-tests/$1

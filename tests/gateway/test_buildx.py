@@ -307,6 +307,18 @@ def test_compose_builds_services_on_each_other(newest: Project) -> None:
         newest("compose -p bx down")
 
 
+def test_an_old_compose_builds(newest: Project) -> None:
+    """Version 2 speaks to the builder itself, with options of its own."""
+    plugin = Path(newest.docker.env["DOCKER_CONFIG"], "cli-plugins/docker-compose")
+    plugin.unlink()
+    plugin.symlink_to(installed_client("compose-2", "docker-compose"))
+    newest.write("compose.yml", "services: {a: {build: ., command: cat /f, network_mode: none}}")
+    try:
+        assert f"| {newest.word}" in newest("compose -p bx up --build --pull never").stdout
+    finally:
+        newest("compose -p bx down")
+
+
 def test_nothing_is_ignored_silently(project: Project) -> None:
     """What orch cannot do is refused by name, and a build that names no image says so."""
     for options, name in (

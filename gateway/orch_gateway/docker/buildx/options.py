@@ -35,7 +35,8 @@ _OPTION_PREFIXES: Final = (
     "sharedkey:",
     "vcs:",
 )
-_EXPORTER_OPTIONS: Final = {"name", "push", "prefer-image-digest", "unpack"}
+#: Compose 2 adds ``load``, which only repeats the type of the output.
+_EXPORTER_OPTIONS: Final = {"load", "name", "push", "prefer-image-digest", "unpack"}
 _ENTITLEMENTS: Final = {"network.host", "security.insecure"}
 #: What users write for the options that have another name in the protocol.
 _FLAGS: Final = {"requestid": "--check or --call", "multi-platform": "BUILDKIT_MULTI_PLATFORM"}
