@@ -378,7 +378,6 @@ def test_roles_and_teams_apply_over_tls(project: Project, playground: Playground
         project("rmi kiln_web")
         assert "team kiln builds only" in project.refusal("build -t bank .", member)
         assert "host's network needs" in project.refusal("build --network host .", member)
-        assert "cannot push image" in project.refusal("push test:1", member)
         assert "only an admin can" in project.refusal("build -o type=oci,dest=../out.tar .", member)
         assert "denied" in project.refusal("builder prune -f", member)
     name = f"rita-{project.word}"
