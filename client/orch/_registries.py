@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import builtins
-from collections.abc import Iterable
 
 from orch._connection.connection import Connection
 from orch._images.transfer import transfer
-from orch_model.images.image_mounts import all_images
-from orch_model.images.registries import registry_of
 from orch_proto.control_pb2 import ListLoginsRequest, LoginSummary, RemoveLoginRequest, SetLoginRequest
 from orch_proto.node_pb2 import RegistryCheckCall, RegistryLogin, RelayCall
-from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.errors import InvalidArgument, rpc_errors
-from orch_support import docker_credentials
+from orch_rpc.errors import rpc_errors
 
 
 class Registries:
@@ -64,28 +58,3 @@ class Registries:
             request.service = service
         with rpc_errors(f"log out of {registry}"):
             await self._connection.control.RemoveLogin(request)
-
-
-async def local_logins(services: Iterable[ServiceSpec]) -> list[RegistryLogin]:
-    """Returns what ``docker login`` has stored on this machine for the registries of these services' images.
-
-    Raises:
-        InvalidArgument: Docker's configuration file or a credential helper is unusable.
-    """
-    registries = {registry_of(each.image) for service in services for each in all_images(service.task.container)}
-    logins = [await asyncio.to_thread(local_login, registry) for registry in sorted(registries)]
-    return [login for login in logins if login]
-
-
-def local_login(registry: str) -> RegistryLogin | None:
-    """Returns what ``docker login`` has stored on this machine for a registry. Raises as `local_logins` does."""
-    try:
-        found = docker_credentials.find(registry)
-    except docker_credentials.DockerConfigError as error:
-        advice = "log in again (docker login, podman login), or omit --with-registry-auth"
-        raise InvalidArgument(f"cannot read the credentials for {registry}", str(error), advice) from error
-    if found is None:
-        return None
-    return RegistryLogin(
-        registry=registry, username=found.username, password=found.password, identity_token=found.identity_token
-    )

@@ -16,8 +16,8 @@ from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
 from orch._convergence.pods import pod_members
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
+from orch._local_logins import local_logins
 from orch._objects import Objects, WriteResult, as_filters, of_services, repeat_if_out_of_date
-from orch._registries import local_logins
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.control_pb2 import (
     CreateRequest,

@@ -11,7 +11,7 @@ from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
-from orch._registries import local_logins
+from orch._local_logins import local_logins
 from orch._services import APPLY_TIMEOUT_S
 from orch_compose.loaded_stack import LoadedStack
 from orch_model.access.image_scope import tagged_name

@@ -228,11 +228,11 @@ class _StageBuild:
         store = self._job.store
         key = self._cache_key(state, prepared)
         used_ns = next(self._job.uses_ns)
-        if step := self._imported_step(state, key, used_ns):
-            progress.cached()
-            return state.with_step(step, text, key)
         # Teams share no steps on a node: secrets, proxies and cache mounts affect a layer but are not in its key.
         local_key = self._cache_key(state, prepared, store.scope.team)
+        if step := self._imported_step(state, key, used_ns) or self._local_step(local_key, used_ns):
+            progress.cached()
+            return state.with_step(step, text, key)
         with self._taking_turns(local_key, progress):
             if step := self._local_step(local_key, used_ns):
                 report_end = progress.cached

@@ -28,6 +28,7 @@ from orch_images.registry.pace import BusyBackoff, release_response
 from orch_images.registry.responses import read_body
 from orch_images.registry.session import RegistrySession
 from orch_images.registry.settings import RegistryEndpoint, Settings
+from orch_images.registry.transport import is_same_origin
 
 T = TypeVar("T")
 #: The specification requires 201, but some registries confirm an upload with one of the other codes.
@@ -51,6 +52,7 @@ class RegistryClient:
         settings: this node's registry settings.
         find_credentials: returns the credentials for a registry host.
         pushes: whether to request write access and skip mirrors.
+        uploads_elsewhere: whether the registry may direct an upload to another server.
         backoff: the retry policy for a busy registry. By default, requests are not retried.
     """
 
@@ -61,8 +63,10 @@ class RegistryClient:
         find_credentials: Callable[[str], Credentials | None],
         *,
         pushes: bool = False,
+        uploads_elsewhere: bool = True,
         backoff: BusyBackoff | None = None,
     ) -> None:
+        self._uploads_elsewhere = uploads_elsewhere
         self._backoff = backoff or BusyBackoff()
         self._name = name
         self._endpoints = settings.endpoints(name.registry, with_mirrors=not pushes)
@@ -183,6 +187,10 @@ class RegistryClient:
             if endpoint.url.startswith("https:") and not location.startswith("https:"):
                 raise RegistryError(
                     f"the registry {self._name.registry} returned an upload URL without TLS; refusing to use it"
+                )
+            if not self._uploads_elsewhere and not is_same_origin(location, endpoint.url):
+                raise RegistryError(
+                    f"the registry {self._name.registry} directs the upload to another server; ask an admin to push"
                 )
             url = f"{location}{'&' if '?' in location else '?'}{urlencode({'digest': digest})}"
             headers = {"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)}

@@ -108,7 +108,13 @@ class Pusher:
         self._store = store
         backoff = BusyBackoff(BUSY_WAIT_S, progress=progress)
         self._client = RegistryClient(
-            target, self._settings, credentials.preferring(login), pushes=True, backoff=backoff
+            target,
+            self._settings,
+            credentials.preferring(login),
+            pushes=True,
+            # A team's own registry could otherwise make the node write to a server that trusts its address.
+            uploads_elsewhere=not store.scope.team,
+            backoff=backoff,
         )
         self._progress = progress
         self._on_transfer = on_transfer

@@ -13,7 +13,7 @@ from orch._builds.inputs import local_inputs
 from orch._builds.listing import Entry, list_directory, read_bytes, read_ignore_rules
 from orch._builds.source import BuildListing, BuildSource
 from orch._builds.used_paths import UsedPaths
-from orch._registries import local_login
+from orch._local_logins import local_login
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX, PART_BYTES
 from orch_model.builds.spec import Build, decode_dockerfile
 from orch_model.images.registries import registry_of
@@ -27,8 +27,10 @@ _BATCH_CHUNKS = 1024
 
 
 @asynccontextmanager
-async def local_source(build: Build) -> AsyncIterator[_LocalSource]:
+async def local_source(build: Build, *, with_logins: bool = False) -> AsyncIterator[_LocalSource]:
     """Yields the source for the paths, Git URLs, secrets and agents that a build names.
+
+    With `with_logins`, it also has this user's logins for the registries to which the build writes.
 
     Raises:
         InvalidArgument: a secret is missing, a repository cannot be fetched, or a key cannot be loaded.
@@ -36,14 +38,13 @@ async def local_source(build: Build) -> AsyncIterator[_LocalSource]:
     require_secrets(build)
     with ExitStack() as cleanup:
         fetched = await _in_thread(lambda stop: cleanup.enter_context(local_inputs(build, stop)))
-        yield _LocalSource(fetched, await asyncio.to_thread(_push_logins, build))
+        yield _LocalSource(fetched, await asyncio.to_thread(_push_logins, build) if with_logins else {})
 
 
 def _push_logins(build: Build) -> dict[str, RegistryLogin]:
-    """Returns this user's logins for the registries to which a build writes."""
     logins = {}
     for registry in set(map(registry_of, (*build.pushed_names, *build.cache_to))):
-        with suppress(InvalidArgument):  # the cluster may have a login, and the node says if none is left
+        with suppress(InvalidArgument):  # a cache must not fail the build, and the node says that it has no login
             if login := local_login(registry):
                 logins[registry] = login
     return logins

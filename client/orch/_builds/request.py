@@ -51,6 +51,7 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool, wh
         request["context"] = listing
     else:
         request |= {"archive": True, "url": spec.context}
+        whole = whole or not spec.context  # an upload cannot be repeated if the node needs more
     for name, value in spec.named.items():
         if value.startswith(IMAGE):
             request.setdefault("images", {})[name] = value.removeprefix(IMAGE)

@@ -56,7 +56,8 @@ def _sources(item: Instruction, name: str) -> list[str]:
     if not _INDIRECT.isdisjoint("".join(item.repeated.get("mount", ()))):
         return [_EVERYTHING]
     mounts = mount_specs.read(item, "/", lambda text: text, DockerfileError)
-    return [each.source for each in mounts if each.origin.lower() == name and (each.kind == "bind" or each.origin)]
+    reading = (each for each in mounts if each.origin.lower() == name and (each.kind == "bind" or each.origin))
+    return [posixpath.normpath(each.source) for each in reading]  # as on the node, before any link is followed
 
 
 def _may_name(word: str, name: str) -> bool:

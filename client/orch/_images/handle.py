@@ -321,7 +321,8 @@ class Images:
         socket = "" if node else self._connection.local_socket
         if socket and build.cache_to and not build.push:
             build = await without_unwritable_caches(self._connection, build, on_event)
-        async with nullcontext(source) if source else local_source(build) as opened:
+        is_teams_push = build.writes_to_registry and bool(await self._connection.team())  # it needs its own login
+        async with nullcontext(source) if source else local_source(build, with_logins=is_teams_push) as opened:
             if build.writes_to_registry:
                 return await build_and_push(self._connection, build, opened, node, on_event)
             with local_transport(socket) if socket else nullcontext() as local:

@@ -5,7 +5,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +20,11 @@ from orch_builder.steps.publisher import Publisher
 from orch_images.errors import NotPermitted
 from orch_images.layers.merged import MergedTree
 from orch_images.manifests import ACCEPT, OCI_INDEX, OCI_MANIFEST
+from orch_images.registry.client import RegistryClient
 from orch_images.registry.credentials import Credentials, Login
-from orch_images.registry.errors import RegistryUnreachable
+from orch_images.registry.errors import RegistryError, RegistryUnreachable
 from orch_images.registry.pull import pull
+from orch_images.registry.push import Pusher, push_target
 from orch_images.store import ImageStore
 from orch_model.access.image_scope import ImageScope
 from orch_model.builds.events import BuildEvent, BuildEventKind
@@ -422,3 +424,25 @@ def test_a_step_that_another_build_is_running_runs_once(tmp_path: Path) -> None:
         first.build()
         started[0].result()
     assert (first.image.id, first.cached + second.cached) == (second.image.id, STEPS)
+
+
+def test_a_cached_step_waits_for_nobody(tmp_path: Path) -> None:
+    """Another build may be running it again, with --no-cache."""
+    node = Node(tmp_path)
+    node.build()
+    with ExitStack() as locks:
+        for path in list((node.store.root / "cache").glob("[0-9a-f]*")):
+            assert locks.enter_context(node.store.steps.try_lock(path.name))
+        node.build()
+    assert node.cached == STEPS
+
+
+def test_a_teams_registry_cannot_direct_an_upload_elsewhere(
+    registry: RealRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other server may trust the node's address."""
+    monkeypatch.setattr(RegistryClient, "_begin_upload", lambda *_: "http://localhost:1/releases/app")
+    store = ImageStore(tmp_path, scope=ImageScope("red"))
+    pusher = Pusher(store, push_target(f"{registry.host}/elsewhere:1"), print, None)
+    with closing(pusher), pytest.raises(RegistryError, match="directs the upload to another server"):
+        pusher.upload(b"{}")

@@ -45,6 +45,7 @@ def test_any_other_use_selects_the_whole_context(line: str) -> None:
         ("COPY --from=stage . /", []),
         ("COPY --from=$MAY_BE_EMPTY a /", ["a"]),
         ("RUN --mount=source=a,target=/a --mount=type=cache,target=/b --mount=type=secret,source=c true", ["a"]),
+        ("RUN --mount=source=link/../a,target=/a true", ["a"]),
         ("RUN --mount=target=/src true", None),
         ("COPY ./ /", None),
         ("COPY [ab] /", None),

@@ -80,7 +80,7 @@ class DirectoryTransfer:
             chunks = _OrderedChunks(batch, self._what)
             while not chunks.is_complete:
                 async with self._exchanging():
-                    while not chunks.is_complete and chunks.ready_bytes < _READY_BYTES:
+                    while chunks.wants_more:
                         chunks.add(await self._read(Packet.PACKET_DATA))
                 for chunk in chunks.take_ready():
                     yield chunk
@@ -136,11 +136,15 @@ class _OrderedChunks:
         self._early: dict[int, list[bytes]] = {number: [] for number in batch}
         self._early_bytes = 0
         self._ready: list[bytes] = []
-        self.ready_bytes = 0
+        self._ready_bytes = 0
 
     @property
     def is_complete(self) -> bool:
         return not self._early
+
+    @property
+    def wants_more(self) -> bool:
+        return not self.is_complete and self._ready_bytes < _READY_BYTES
 
     def add(self, packet: Packet) -> None:
         self._early_bytes += _OBJECT_BYTES + len(packet.data)
@@ -153,7 +157,7 @@ class _OrderedChunks:
         self._advance()
 
     def take_ready(self) -> list[bytes]:
-        ready, self._ready, self.ready_bytes = self._ready, [], 0
+        ready, self._ready, self._ready_bytes = self._ready, [], 0
         return ready
 
     def _advance(self) -> None:
@@ -161,7 +165,7 @@ class _OrderedChunks:
             number, chunks = next(iter(self._early.items()))
             size_bytes = sum(_OBJECT_BYTES + len(chunk) for chunk in chunks)
             self._early_bytes -= size_bytes
-            self.ready_bytes += size_bytes
+            self._ready_bytes += size_bytes
             self._ready += chunks
             if not chunks or chunks[-1]:
                 chunks.clear()
