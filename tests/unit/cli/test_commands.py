@@ -124,7 +124,7 @@ def test_invalid_file_is_not_sent(tmp_path: Path) -> None:
 
 def test_images_are_built_when_no_node_has_them(tmp_path: Path) -> None:
     """A missing image is built before the stack is applied. An existing image is not rebuilt."""
-    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY . /\n")
     (tmp_path / "keep").write_text("k")
     (tmp_path / "drop").write_text("d")
     (tmp_path / ".dockerignore").write_text("drop\n*.sock\nstack.yml\n")
