@@ -2779,6 +2779,9 @@ class VolumeCopy(_message.Message):
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
     LEFT_BY_FIELD_NUMBER: _builtins.int
+    IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
+    IS_LEASED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -2792,6 +2795,10 @@ class VolumeCopy(_message.Message):
     """The node's LocalVolume.superseded_below, if that contradicts a current copy's record after a restore of the managers."""
     node_name: _builtins.str
     """Only for a lost copy: the name that its node had."""
+    is_subvolume: _builtins.bool
+    """Its data is a btrfs subvolume in its node's pool."""
+    is_leased: _builtins.bool
+    """Its node lets its users answer only while the leader renews their lease."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2805,6 +2812,10 @@ class VolumeCopy(_message.Message):
     @_builtins.property
     def left_by(self) -> Global___VolumeDeclaration:
         """Set when a stack that mounts it is removed."""
+
+    @_builtins.property
+    def standby(self) -> Global___VolumeStandby:
+        """Only for a current or a lost copy."""
 
     def __init__(
         self,
@@ -2821,14 +2832,53 @@ class VolumeCopy(_message.Message):
         superseded_below: _builtins.int = ...,
         node_name: _builtins.str = ...,
         left_by: Global___VolumeDeclaration | None = ...,
+        is_subvolume: _builtins.bool = ...,
+        standby: Global___VolumeStandby | None = ...,
+        is_leased: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "left_by", b"left_by", "meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
+
+@_typing.final
+class VolumeStandby(_message.Message):
+    """The newest snapshot of a copy that another node has received in full. See decision 108."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    TAKEN_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """Empty until the first snapshot has arrived."""
+    snapshot_id: _builtins.str
+    """The volumes of a group have the same one."""
+    taken_at_unix_ms: _builtins.int
+    """It has all that was written before this time, by the leader's clock."""
+    @_builtins.property
+    def failure(self) -> _backups_pb2.BackupFailure:
+        """Set from a failed attempt until the next success."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
+        taken_at_unix_ms: _builtins.int = ...,
+        failure: _backups_pb2.BackupFailure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "node_id", b"node_id", "snapshot_id", b"snapshot_id", "taken_at_unix_ms", b"taken_at_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeStandby: _TypeAlias = VolumeStandby  # noqa: Y015
 
 @_typing.final
 class VolumeDeclaration(_message.Message):
@@ -2894,6 +2944,7 @@ class VolumeHold(_message.Message):
     IS_NEW_FIELD_NUMBER: _builtins.int
     IS_IMPORT_FIELD_NUMBER: _builtins.int
     BACKUP_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_FAILOVER_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     target_node_id: _builtins.str
     """The node that gets the new data. Empty for an import to this copy's node."""
@@ -2903,6 +2954,8 @@ class VolumeHold(_message.Message):
     """The new data comes from an archive."""
     backup_time_unix_ms: _builtins.int
     """Only for a restore, which is an import too: the time of its backup."""
+    is_failover: _builtins.bool
+    """The new data comes from the standby, which is a restore too. The copy's lease is not renewed."""
     def __init__(
         self,
         *,
@@ -2911,10 +2964,11 @@ class VolumeHold(_message.Message):
         is_new: _builtins.bool = ...,
         is_import: _builtins.bool = ...,
         backup_time_unix_ms: _builtins.int = ...,
+        is_failover: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_failover", b"is_failover", "is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,6 +62,23 @@ NODE_AVAILABILITY_DRAIN: NodeAvailability.ValueType  # 3
 """gets no new tasks, and running tasks move to other nodes"""
 Global___NodeAvailability: _TypeAlias = NodeAvailability  # noqa: Y015
 
+class _SnapshotMethod:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SnapshotMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SnapshotMethod.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SNAPSHOT_METHOD_UNSPECIFIED: _SnapshotMethod.ValueType  # 0
+    """The volume is a plain directory, which a backup copies."""
+    SNAPSHOT_METHOD_BTRFS: _SnapshotMethod.ValueType  # 1
+
+class SnapshotMethod(_SnapshotMethod, metaclass=_SnapshotMethodEnumTypeWrapper): ...
+
+SNAPSHOT_METHOD_UNSPECIFIED: SnapshotMethod.ValueType  # 0
+"""The volume is a plain directory, which a backup copies."""
+SNAPSHOT_METHOD_BTRFS: SnapshotMethod.ValueType  # 1
+Global___SnapshotMethod: _TypeAlias = SnapshotMethod  # noqa: Y015
+
 @_typing.final
 class DispatcherConfig(_message.Message):
     """---- cluster ---------------------------------------------------------------------------------------"""
@@ -1425,16 +1442,26 @@ class VolumeSpec(_message.Message):
     DRIVER_OPTIONS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    STANDBY_MS_FIELD_NUMBER: _builtins.int
+    FAILOVER_FIELD_NUMBER: _builtins.int
     driver: _builtins.str
     """For example "local"."""
     node_id: _builtins.str
     """The node that holds the data. If empty, each node creates its own volume on first use."""
+    snapshots: Global___SnapshotMethod.ValueType
+    standby_ms: _builtins.int
+    """How often another node gets a snapshot. 0: never. It implies btrfs."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
     def driver_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def backup(self) -> _backups_pb2.BackupPolicy: ...
+    @_builtins.property
+    def failover(self) -> Global___FailoverPolicy:
+        """Set if the leader may switch to the standby by itself."""
+
     def __init__(
         self,
         *,
@@ -1443,14 +1470,37 @@ class VolumeSpec(_message.Message):
         driver_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         node_id: _builtins.str = ...,
         backup: _backups_pb2.BackupPolicy | None = ...,
+        snapshots: Global___SnapshotMethod.ValueType = ...,
+        standby_ms: _builtins.int = ...,
+        failover: Global___FailoverPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backup", b"backup"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backup", b"backup", "failover", b"failover"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backup", b"backup", "driver", b"driver", "driver_options", b"driver_options", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backup", b"backup", "driver", b"driver", "driver_options", b"driver_options", "failover", b"failover", "node_id", b"node_id", "snapshots", b"snapshots", "standby_ms", b"standby_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeSpec: _TypeAlias = VolumeSpec  # noqa: Y015
+
+@_typing.final
+class FailoverPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAX_LOSS_MS_FIELD_NUMBER: _builtins.int
+    max_loss_ms: _builtins.int
+    """The longest time whose writes may be missing afterwards."""
+    def __init__(
+        self,
+        *,
+        max_loss_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_loss_ms", b"max_loss_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailoverPolicy: _TypeAlias = FailoverPolicy  # noqa: Y015
 
 @_typing.final
 class StackSpec(_message.Message):

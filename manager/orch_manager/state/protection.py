@@ -1,0 +1,29 @@
+"""Reads how a volume is protected, and which standby it has. See decision 108."""
+
+from __future__ import annotations
+
+from orch_manager.state.owners import owner_by_name
+from orch_manager.store.tables import StoreReader
+from orch_model.backups.policies import slot_patterns
+from orch_model.volumes.protection import has_policy, is_protected
+from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
+from orch_proto.specs_pb2 import VolumeSpec
+
+
+def policies_of(reader: StoreReader, volume: str) -> VolumeSpec:
+    """Returns the spec with a volume's backup, snapshots, standby and failover. It is empty if it has none of them."""
+    for name in (volume, *slot_patterns(volume)):
+        for record in reader.find(Volume, name=name):
+            if has_policy(record.spec) and record.team == owner_by_name(reader, Volume, volume):
+                return record.spec
+    return VolumeSpec()
+
+
+def is_volume_protected(reader: StoreReader, volume: str) -> bool:
+    """Returns whether a volume has only one current copy, and must never start empty."""
+    return is_protected(policies_of(reader, volume))
+
+
+def has_standby(reader: StoreReader, copy: VolumeCopy) -> bool:
+    """Returns whether a node of the cluster has received a snapshot of a copy. That node may be down."""
+    return bool(copy.standby.snapshot_id) and reader.get(Node, copy.standby.node_id) is not None
