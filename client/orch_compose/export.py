@@ -10,12 +10,12 @@ from typing import Any, Final
 import yaml
 
 from orch_compose.service.resources import BY_DEVICE
-from orch_model.backups.policies import record_name
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services.pods import SERVICE_PREFIX, partner_of
+from orch_model.volumes.policies import record_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec

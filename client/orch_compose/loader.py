@@ -27,6 +27,7 @@ from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
 from orch_compose.syntax.report import ComposeError, Origin, Problem, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.templates.placeholders import has_placeholder
+from orch_model.volumes.protection import has_policy
 from orch_proto.specs_pb2 import StackSpec
 from orch_support.text import did_you_mean
 
@@ -179,8 +180,8 @@ def build_stack(
         else:
             spec.networks.append(networks[key])
     for key in sorted(project.used_volumes):
-        # A name with placeholders expands to many volumes, which nodes create. It is stored only for a backup.
-        is_stored = volumes[key].HasField("backup") or not has_placeholder(project.volumes[key].name)
+        # A name with placeholders expands to many volumes, which nodes create. It is stored only for a policy.
+        is_stored = has_policy(volumes[key]) or not has_placeholder(project.volumes[key].name)
         if is_stored and not project.volumes[key].external:
             spec.volumes.append(volumes[key])
     spec.external_secrets.extend(sorted(item.name for item in project.secrets.values() if item.external))

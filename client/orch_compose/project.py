@@ -9,12 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from orch_compose.backups import read_backup
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
-from orch_model.backups.policies import record_name
+from orch_compose.volume_policies import read_policies
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import (
@@ -31,6 +30,7 @@ from orch_model.templates import files
 from orch_model.templates.placeholders import fill_in
 from orch_model.volumes import drivers
 from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.policies import record_name
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
@@ -296,7 +296,7 @@ def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
         project.volumes[key] = item
         annotations = Annotations(name=record_name(item.name), labels=project.labels(item.labels))
         specs[key] = VolumeSpec(annotations=annotations, driver=driver.name, driver_options=driver.options)
-        read_backup(view, specs[key])
+        read_policies(view, specs[key])
     return specs
 
 

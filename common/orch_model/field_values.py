@@ -7,10 +7,11 @@ from typing import Any, Final
 
 from orch_model.enums import enum_word
 from orch_model.ingress.options import ROUTE_OPTIONS
+from orch_model.volumes.policies import POLICIES
 from orch_model.x_orch_settings import SETTINGS
 from orch_model.x_orch_syntax import Group, Syntax
 from orch_proto import types_pb2
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec, VolumeSpec
 from orch_support.units import format_duration_ms, format_size_bytes
 
 #: The fields that Compose spells in its own way, by name.
@@ -34,6 +35,9 @@ def _setting_syntaxes() -> Iterator[tuple[str, Syntax]]:
     for option in ROUTE_OPTIONS.values():
         holder, name = option.locate(types_pb2.Route())
         yield f"{holder.DESCRIPTOR.full_name}.{name}", option.syntax
+    for policy in POLICIES:
+        if not isinstance(policy.syntax, Group):
+            yield f"{VolumeSpec.DESCRIPTOR.full_name}.{policy.field}", policy.syntax
 
 
 #: The syntaxes of orch's own settings, by the full name of their field.

@@ -13,8 +13,8 @@ from orch_compose.schema import (
     Table,
     supported,
 )
-from orch_model.backups.policies import BACKUP
 from orch_model.ingress.options import ROUTE_OPTIONS, ListOf
+from orch_model.volumes.policies import POLICIES, Policy
 from orch_model.x_orch_settings import SETTINGS, OwnParser, Setting
 from orch_model.x_orch_syntax import Group
 
@@ -52,14 +52,16 @@ def _attribute(setting: Setting) -> Attribute:
 
 
 X_ORCH: Final[Table] = {name: _attribute(setting) for name, setting in SETTINGS.items()}
-_BACKUP: Final[Table] = {name: supported(note=part.help) for name, part in BACKUP.parts.items() if "." not in name}
-_KEEP: Final[Table] = {
-    name.removeprefix("keep."): supported(note=part.help) for name, part in BACKUP.parts.items() if name not in _BACKUP
-}
-VOLUME_X_ORCH: Final[Table] = {
-    "backup": supported(
-        SCALAR | Shape.TABLE,
-        "backs the volume up at the times of a cron expression; see [backups.md](backups.md)",
-        {**_BACKUP, "keep": supported(Shape.TABLE, "how many backups stay; it replaces all of the default", _KEEP)},
-    ),
-}
+
+
+def _policy_attribute(policy: Policy) -> Attribute:
+    if not isinstance(policy.syntax, Group):
+        return supported(note=policy.help)
+    notes = {name: supported(note=part.help) for name, part in policy.syntax.parts.items()}
+    children = {name: note for name, note in notes.items() if "." not in name}
+    if keep := {name.removeprefix("keep."): note for name, note in notes.items() if name not in children}:
+        children["keep"] = supported(Shape.TABLE, "how many backups stay; it replaces all of the default", keep)
+    return supported(SCALAR | Shape.TABLE, policy.help, children)
+
+
+VOLUME_X_ORCH: Final[Table] = {policy.name: _policy_attribute(policy) for policy in POLICIES}

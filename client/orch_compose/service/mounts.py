@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.view import MappingView
-from orch_model.backups.policies import BACKUP_LABEL
 from orch_model.services.container_settings import SECRETS_DIRECTORY, TMPFS_FLAGS, TMPFS_VALUES, tmpfs_option
 from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.policies import POLICY_LABELS
 from orch_model.volumes.short_syntax import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
@@ -122,7 +122,8 @@ def _named_volume(
     project.used_volumes.add(source)
     labels = item.labels if item.external else project.labels(item.labels)
     options = VolumeOptions(no_copy=no_copy, labels=labels, driver=project.volume_drivers.get(source))
-    options.labels.pop(BACKUP_LABEL, None)  # a new value must not replace the tasks
+    for label in POLICY_LABELS:
+        options.labels.pop(label, None)  # a new value must not replace the tasks
     return Mount(type=MOUNT_TYPE_VOLUME, source=item.name, target=target, read_only=read_only, volume=options)
 
 
@@ -167,8 +168,8 @@ def _long_volume(
     view: MappingView, source: str | None, target: str, project: Project, *, read_only: bool
 ) -> Mount | None:
     options = view.view("volume")
-    if BACKUP_LABEL in options.label_pairs("labels"):
-        options.error("labels", f"{BACKUP_LABEL} has no effect on a mount", "", "move it to the top-level `volumes:`")
+    for label in sorted(POLICY_LABELS.keys() & options.label_pairs("labels")):
+        options.error("labels", f"{label} has no effect on a mount", "", "move it to the top-level `volumes:`")
     if source is None:
         if options.has("subpath"):
             options.error("subpath", "an anonymous volume starts empty", "", "add source:, or remove subpath")

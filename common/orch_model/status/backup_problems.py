@@ -8,10 +8,10 @@ from shlex import quote
 from typing import Final
 
 from orch_model.backups.causes import TARGET_CAUSES, Cause
-from orch_model.backups.policies import record_name, slot_patterns
 from orch_model.backups.repositories import STATE, subject_of, volume_of
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.policies import record_name, slot_patterns
 from orch_proto.backups_pb2 import BackupRecord
 from orch_support.text import first_few
 

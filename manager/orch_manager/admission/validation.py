@@ -18,7 +18,6 @@ from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, socket_access
-from orch_model.backups.policies import is_record_name, policy_problems
 from orch_model.generic_resources import reservation_problems
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
@@ -36,6 +35,7 @@ from orch_model.services.pods import partner_of, sharer_problems
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import REDACTED
+from orch_model.volumes.policies import is_record_name, policy_problems
 from orch_proto import defaults
 from orch_proto.specs_pb2 import (
     ConfigSpec,
@@ -343,8 +343,8 @@ def config(spec: ConfigSpec) -> Problems:
 def volume(spec: VolumeSpec) -> Problems:
     """Yields the problems with a volume."""
     name = spec.annotations.name
-    for _, problem in policy_problems(spec):
-        yield f"backup: {problem}"
+    for policy, _, problem in policy_problems(spec):
+        yield f"{policy.name}: {problem}"
     if not is_record_name(name):
         yield f"'{name}' is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
 

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, Final
 
 from orch_manager.admission.allowance import Allowance
-from orch_manager.admission.backups import backup_labels, check_backups, drop_backup_labels, write_backup_labels
 from orch_manager.admission.guards import declare_guards
 from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
@@ -21,6 +20,12 @@ from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.admission.standalone import is_starting, model_of
+from orch_manager.admission.volume_policies import (
+    check_policies,
+    drop_policy_labels,
+    policy_labels,
+    write_policy_labels,
+)
 from orch_manager.api.logins import check_logins
 from orch_manager.api.node_data import apply_availability, check_node_removal, lost_volumes
 from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, check_still_down, keep_for_rejoin, removal_problem
@@ -174,7 +179,7 @@ class ObjectApi:
             transaction.create(item)
             self._membership.record(transaction, None, item, origin)
             if isinstance(item, Service):
-                self._write_backups(transaction, item, request.spec, what)
+                self._write_policies(transaction, item, request.spec, what)
                 write_logins(transaction, item.stack_id or item.id, request.logins)
             return item, found
 
@@ -215,12 +220,12 @@ class ObjectApi:
         self._membership.assign(transaction, item, what)
         check_quotas(transaction, [item], what)
         if isinstance(item, Volume):
-            check_backups(transaction, [item], what)
+            check_policies(transaction, [item], what)
         return item
 
-    def _write_backups(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> None:
-        write_backup_labels(transaction, backup_labels(requested.service), self._ids, what)
-        check_backups(transaction, [admitted], what)
+    def _write_policies(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> None:
+        write_policy_labels(transaction, policy_labels(requested.service), self._ids, what)
+        check_policies(transaction, [admitted], what)
 
     def _audit_grants(self, written: StoreObject, before: StoreObject | None) -> None:
         if isinstance(written, Service) and not written.team:
@@ -244,7 +249,7 @@ class ObjectApi:
 
         def check() -> tuple[ServiceSpec, list[str]]:
             spec = completed_spec(self._store, desired, current, self._find_stored)
-            drop_backup_labels(spec)
+            drop_policy_labels(spec)
             set_platforms(spec.task, ())  # the client may have changed the pin
             if current is None:
                 check_name_is_free(self._store, spec, what)
@@ -381,7 +386,7 @@ class ObjectApi:
         if isinstance(new, Service):
             # A restart or a rollback ignores the spec in the request, so nothing has admitted its mounts.
             requested = update.request.spec if update.verb is UpdateVerb.UPDATE else Spec()
-            self._write_backups(transaction, new, requested, update.what)
+            self._write_policies(transaction, new, requested, update.what)
             write_logins(transaction, new.stack_id or new.id, update.request.logins)
         return new, warnings
 
@@ -461,7 +466,7 @@ class ObjectApi:
             item.spec.CopyFrom(spec)
         if isinstance(item, Cluster):
             admit_proxies(transaction, item.spec.ingress, what)
-        check_backups(transaction, [item], what)
+        check_policies(transaction, [item], what)
         self._membership.assign(transaction, item, what)
         transaction.update(item)
 

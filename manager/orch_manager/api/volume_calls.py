@@ -12,15 +12,16 @@ from typing import Final
 
 from orch_manager.admission import validation
 from orch_manager.admission.allowance import Allowance
-from orch_manager.admission.backups import write_backup_labels
+from orch_manager.admission.volume_policies import write_policy_labels
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.api.volume_listing import complete_listing, describe, list_lost
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import policy_of, volumes_of_record
+from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.owners import owner_of_new
+from orch_manager.state.protection import is_volume_protected
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -43,11 +44,11 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_model.access import privileges
-from orch_model.backups.policies import BACKUP_LABEL, slot_patterns
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
+from orch_model.volumes.policies import OFF, POLICY_LABELS, slot_patterns
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
@@ -229,8 +230,8 @@ class VolumeCalls:
             self._check_new_data(call, copies)
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
-        if BACKUP_LABEL in call.labels:
-            await self._record_backup(call)
+        if POLICY_LABELS.keys() & call.labels.keys():
+            await self._record_policies(call)
         if call.options:
             await self._record_options(call, nodes)
             call.ClearField("options")
@@ -243,9 +244,10 @@ class VolumeCalls:
         lost = lost_copies(self._store, name)
         if lost and not states.issubset(OUT_OF_USE):
             raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", loss_advice(name))
-        has_backup = policy_of(self._store, name) is not None or call.labels.get(BACKUP_LABEL, "off") != "off"
-        if states != {CURRENT} and has_backup and has_usable_copy(self._store, name):
-            why = "a volume with a backup has one current copy, and that is on another node"
+        asks_for_protection = any(call.labels.get(label, OFF) != OFF for label in ("orch.backup", "orch.standby"))
+        is_protected = asks_for_protection or is_volume_protected(self._store, name)
+        if states != {CURRENT} and is_protected and has_usable_copy(self._store, name):
+            why = "a volume with a backup or a standby has one current copy, and that is on another node"
             raise FailedPrecondition(what, why, f"move it instead: orch volume move {name} NODE")
 
     async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
@@ -270,13 +272,14 @@ class VolumeCalls:
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 
-    async def _record_backup(self, call: VolumeCreateCall) -> None:
+    async def _record_policies(self, call: VolumeCreateCall) -> None:
+        names = sorted(POLICY_LABELS.keys() & call.labels.keys())
         what = f"cannot create volume {call.name}"
         if call.options or ANONYMOUS_LABEL in call.labels or not VOLUME_NAME.match(call.name):
-            raise InvalidArgument(what, f"the label {BACKUP_LABEL} needs a volume with a valid name and no options")
+            raise InvalidArgument(what, f"the label {names[0]} needs a volume with a valid name and no options")
         # A node never changes the labels of a volume, so it would go on showing the first value.
-        labels = {call.name: call.labels.pop(BACKUP_LABEL)}
-        write = partial(write_backup_labels, labels=labels, ids=self._ids, what=what)
+        labels = {call.name: {label: call.labels.pop(label) for label in names}}
+        write = partial(write_policy_labels, labels=labels, ids=self._ids, what=what)
         with translate_errors(what):
             await self._store.update(write, reason="create volume")
 

@@ -7,7 +7,7 @@ from orch_manager.control_loops.data_safety.copies import is_lost_with_node
 from orch_manager.state.backups import policy_of, settings_of
 from orch_manager.state.volume_copies import LOST, as_lost, copies_of, local_volumes, new_copy
 from orch_manager.store.tables import State
-from orch_model.backups.policies import SLOT
+from orch_model.volumes.policies import SLOT
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.objects_pb2 import Cluster, Node, Task, Volume, VolumeCopy
 

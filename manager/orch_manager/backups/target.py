@@ -22,10 +22,10 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.causes import Cause
-from orch_model.backups.policies import record_name
 from orch_model.backups.repositories import STATE
 from orch_model.backups.targets import is_directory, target_problem
 from orch_model.status.problem import duration
+from orch_model.volumes.policies import record_name
 from orch_proto import defaults
 from orch_proto.backups_pb2 import (
     BackupCall,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from orch_manager.state.owners import owner_by_name
+from orch_manager.state.protection import policies_of
 from orch_manager.store.tables import StoreReader
-from orch_model.backups.policies import SLOT, slot_patterns
+from orch_model.volumes.policies import SLOT, slot_patterns
 from orch_proto.backups_pb2 import BackupPolicy, BackupSettings
 from orch_proto.objects_pb2 import Volume, VolumeCopy
 
@@ -16,11 +17,8 @@ def settings_of(reader: StoreReader) -> BackupSettings | None:
 
 def policy_of(reader: StoreReader, volume: str) -> BackupPolicy | None:
     """Returns how a volume is backed up, if it is."""
-    for name in (volume, *slot_patterns(volume)):
-        for record in reader.find(Volume, name=name):
-            if record.spec.HasField("backup") and record.team == owner_by_name(reader, Volume, volume):
-                return record.spec.backup
-    return None
+    spec = policies_of(reader, volume)
+    return spec.backup if spec.HasField("backup") else None
 
 
 def volumes_of_record(reader: StoreReader, record: Volume) -> list[str]:

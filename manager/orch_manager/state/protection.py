@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_manager.state.owners import owner_by_name
 from orch_manager.store.tables import StoreReader
-from orch_model.backups.policies import slot_patterns
+from orch_model.volumes.policies import slot_patterns
 from orch_model.volumes.protection import has_policy, is_protected
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec

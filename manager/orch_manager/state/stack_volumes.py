@@ -9,8 +9,8 @@ from typing import Final, Generic, TypeVar
 
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.backups.policies import SLOT, is_record_name, record_name, slot_patterns
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.volumes.policies import SLOT, is_record_name, record_name, slot_patterns
 from orch_proto.objects_pb2 import Stack, VolumeCopy, VolumeDeclaration
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount

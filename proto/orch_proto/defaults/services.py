@@ -33,6 +33,9 @@ VOLUME_TRANSFERS: Final = _group.add(
 VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
     "silence of a node that copies a volume", 900_000, "ms", "limit", "a slow disk syncs its whole cache at the end"
 )
+STANDBY_MIN_PERIOD_MS: Final = _group.add(
+    "shortest x-orch.standby", 60_000, "ms", "limit", "each snapshot freezes the volume's users for a moment"
+)
 BACKUP_MAX_PAUSE_MS: Final = _group.add(
     "x-orch.backup.max_pause", 30_000, "ms", "default", "a busy database of 1.1 GB needed 6 s"
 )

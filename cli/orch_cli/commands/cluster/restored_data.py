@@ -11,11 +11,11 @@ import orch
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size, format_time
 from orch_model.access.image_scope import ImageScope
-from orch_model.backups.policies import slot_patterns
 from orch_model.images.image_mounts import all_images
 from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.volumes.drivers import stores_data_on_node
+from orch_model.volumes.policies import slot_patterns
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, VOLUME_COPY_STATE_CURRENT, VOLUME_COPY_STATE_LOST

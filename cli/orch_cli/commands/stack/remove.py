@@ -13,7 +13,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import table_lines
 from orch_cli.output.plan import change_lines
 from orch_cli.output.waiting import Waiter, add_wait_options, can_ask
-from orch_model.backups.policies import SLOT
+from orch_model.volumes.policies import SLOT
 from orch_proto.control_pb2 import StackVolume
 from orch_support.text import counted
 

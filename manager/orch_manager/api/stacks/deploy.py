@@ -10,11 +10,11 @@ from functools import cached_property, partial
 from typing import Final
 
 from orch_manager.admission.allowance import Allowance
-from orch_manager.admission.backups import check_backups
 from orch_manager.admission.guards import admit_guards
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.admission.volume_policies import check_policies
 from orch_manager.api.stacks import pruning
 from orch_manager.api.stacks.changes import field_changes, route_changes
 from orch_manager.api.stacks.dry_run import service_context
@@ -148,7 +148,7 @@ class DeploymentPlanner:
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
         self._deploy_services(writes)
         self._handle_undeclared()
-        check_backups(self._reader, (*self._result.creates, *self._result.updates), self._what)
+        check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
         self._write_stack()
         # Added after the stack is written, because they must not create a version of it.
         self._result.updates += self._same_spec_updates

@@ -24,10 +24,9 @@ from orch_manager.store.guards import Guards
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
-from orch_model.backups.policies import SLOT, record_name
 from orch_model.ingress.route_secrets import route_with_secret
 from orch_model.labels import SUPERSEDED_LABEL
-from orch_model.services.effects import copy_field
+from orch_model.volumes.policies import POLICIES, SLOT, record_name
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
     Config,
@@ -107,7 +106,7 @@ class StackParts:
             self._content(Secret, secret, self._secrets)
         for config in self._spec.configs:
             self._content(Config, config, self._configs)
-        for volume in (*self._spec.volumes, *self._slot_volumes_without_backup()):
+        for volume in (*self._spec.volumes, *self._slot_volumes_without_policy()):
             self._volume(volume)
 
     def _resolve_externals(self) -> None:
@@ -230,26 +229,28 @@ class StackParts:
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if is_replaced else ChangeKind.CHANGE_KIND_UPDATE, edited)
         return object_id
 
-    def _slot_volumes_without_backup(self) -> list[VolumeSpec]:
-        """Returns the stored volumes for slots that are still mounted. A request lists them only with a backup."""
+    def _slot_volumes_without_policy(self) -> list[VolumeSpec]:
+        """Returns the stored volumes for slots that are still mounted. A request lists them only with a policy."""
         mounted = {record_name(mount.source) for each in self._spec.services for mount in each.task.container.mounts}
         unlisted = mounted - {volume.annotations.name for volume in self._spec.volumes}
         stored = (item.spec.annotations for item in self._reader.find(Volume, stack_id=self._result.stack_id))
         return [VolumeSpec(annotations=each) for each in stored if SLOT in each.name and each.name in unlisted]
 
-    def _with_backup(self, spec: VolumeSpec, stored: VolumeSpec) -> VolumeSpec:
-        """Returns the spec to store. A rollback keeps the policy: an earlier one could end backups, or forget them."""
+    def _with_policies(self, spec: VolumeSpec, stored: VolumeSpec) -> VolumeSpec:
+        """Returns the spec to store. A rollback keeps the policies: earlier ones could end backups, or forget them."""
         name = spec.annotations.name
-        if spec.backup == stored.backup:
-            return spec
         if self._restored is None:
-            if not spec.HasField("backup"):
+            if stored.HasField("backup") and not spec.HasField("backup"):
                 self._result.warnings.append(f"volume {name} is no longer backed up: the file has no x-orch.backup")
             return spec
-        state = "keeps its present x-orch.backup" if stored.HasField("backup") else "stays without a backup"
-        self._result.warnings.append(f"volume {name} {state}: only a deploy changes that")
         kept = copy.deepcopy(spec)
-        copy_field(stored, kept, "backup")
+        for policy in POLICIES:
+            if policy.get(spec) != policy.get(stored):
+                state = f"stays without {policy.noun}"
+                if policy.is_set(stored):
+                    state = f"keeps its present x-orch.{policy.name}"
+                self._result.warnings.append(f"volume {name} {state}: only a deploy changes that")
+                policy.set(kept, policy.get(stored))
         return kept
 
     def _volume(self, spec: Any) -> None:
@@ -266,7 +267,7 @@ class StackParts:
             advice = "give it another name" + ("" if self._result.team else ", or declare it external")
             raise FailedPrecondition(self._what, why, advice)
         spec = with_passwords(spec, (found or Volume()).spec)
-        spec = self._with_backup(spec, (found or Volume()).spec)
+        spec = self._with_policies(spec, (found or Volume()).spec)
         if found is None:
             new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
             self._result.creates.append(new)

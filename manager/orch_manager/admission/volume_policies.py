@@ -14,16 +14,17 @@ from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, requ
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.backups.policies import BACKUP_LABEL, SLOT, record_name, set_from_label
 from orch_model.services.modes import is_global, mention
 from orch_model.volumes.drivers import is_local_driver
+from orch_model.volumes.policies import POLICY_LABELS, SLOT, record_name
+from orch_model.volumes.protection import has_policy
 from orch_proto.objects_pb2 import Service, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
-def check_backups(reader: StoreReader, written: Iterable[StoreObject], what: str) -> None:
+def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: str) -> None:
     """Checks the volumes that get a backup, and the services that mount a volume with one.
 
     Args:
@@ -88,44 +89,54 @@ def _mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
             yield record_name(mount.source), mount
 
 
-# ---- the label, for Docker's clients -----------------------------------------------------------------
+# ---- the labels, for Docker's clients ----------------------------------------------------------------
 
 
-def backup_labels(spec: ServiceSpec) -> dict[str, str]:
-    """Returns the label's value for each volume. ``docker stack deploy`` sends volumes only as parts of mounts."""
-    labels = ((name, mount.volume.labels) for name, mount in _mounts(spec))
-    return {name: each[BACKUP_LABEL] for name, each in labels if BACKUP_LABEL in each}
+def policy_labels(spec: ServiceSpec) -> dict[str, dict[str, str]]:
+    """Returns the labels of policies by volume. ``docker stack deploy`` sends volumes only as parts of mounts."""
+    found: dict[str, dict[str, str]] = {}
+    for name, mount in _mounts(spec):
+        for label in POLICY_LABELS.keys() & mount.volume.labels.keys():
+            found.setdefault(name, {})[label] = mount.volume.labels[label]
+    return found
 
 
-def drop_backup_labels(spec: ServiceSpec) -> None:
-    """Takes the label off the mounts, where a new value would replace the tasks."""
+def drop_policy_labels(spec: ServiceSpec) -> None:
+    """Takes those labels off the mounts, where a new value would replace the tasks."""
     for _, mount in _mounts(spec):
-        if BACKUP_LABEL in mount.volume.labels:
-            del mount.volume.labels[BACKUP_LABEL]
+        for label in POLICY_LABELS.keys() & mount.volume.labels.keys():
+            del mount.volume.labels[label]
 
 
-def write_backup_labels(transaction: Transaction, labels: Mapping[str, str], ids: IdSource, what: str) -> None:
+def write_policy_labels(
+    transaction: Transaction, labels: Mapping[str, Mapping[str, str]], ids: IdSource, what: str
+) -> None:
     """Stores the policies that labels ask for, by volume. The caller must be allowed to use these volumes.
 
     Raises:
-        OrchError: a label is not valid, or `check_backups` refuses it.
+        OrchError: a label is not valid, or `check_policies` refuses it.
     """
-    for name, text in labels.items():
+    records = []
+    for name, texts in labels.items():
         stored = next(iter(transaction.find(Volume, name=name)), None)
         record = copy_of(stored) if stored else Volume(id=ids.new(), team=owner_by_name(transaction, Volume, name))
         record.spec.annotations.name = name
-        try:
-            set_from_label(record.spec, text)
-        except ValueError as error:
-            raise InvalidArgument(what, f"the label {BACKUP_LABEL} of volume {name} is not valid: {error}") from error
-        if record == stored or (stored is None and not record.spec.HasField("backup")):
+        for label, text in texts.items():
+            policy = POLICY_LABELS[label]
+            try:
+                policy.set(record.spec, policy.syntax.parse(text))
+            except ValueError as error:
+                raise InvalidArgument(what, f"the label {label} of volume {name} is not valid: {error}") from error
+        if record == stored or (stored is None and not has_policy(record.spec)):
             continue
         if problem := next(iter(validation.volume(record.spec)), ""):
             raise InvalidArgument(what, problem)
-        check_backups(transaction, [record], what)
-        if stored is None:
-            if not volumes_of_record(transaction, record):
-                require_room(transaction, name, what)
-            transaction.create(record)
-        else:
+        records.append(record)
+    check_policies(transaction, records, what)
+    for record in records:
+        if transaction.get(Volume, record.id) is not None:
             transaction.update(record)
+            continue
+        if not volumes_of_record(transaction, record):
+            require_room(transaction, name_of(record), what)
+        transaction.create(record)

@@ -1,0 +1,38 @@
+"""Reads the keys under a volume's ``x-orch``, and the labels that stand in for them."""
+
+from __future__ import annotations
+
+from orch_compose.syntax.view import MappingView
+from orch_model.volumes.policies import OFF, POLICIES, Policy, policy_problems
+from orch_proto.specs_pb2 import VolumeSpec
+
+
+def read_policies(volume: MappingView, spec: VolumeSpec) -> None:
+    """Adds the policies to a spec that has Compose's own attributes. A label applies if its key is missing."""
+    for policy in POLICIES:
+        _read_policy(volume, spec, policy)
+    extension = volume.view("x-orch")
+    for policy, key, problem in policy_problems(spec):
+        if extension.view(policy.name).has(key):
+            extension.view(policy.name).error(key, problem)
+        elif extension.has(policy.name):
+            extension.error(policy.name, problem)
+        else:
+            volume.error("labels", f"{policy.label} is not valid", problem)
+
+
+def _read_policy(volume: MappingView, spec: VolumeSpec, policy: Policy) -> None:
+    extension = volume.view("x-orch")
+    label = spec.annotations.labels.get(policy.label)  # `pop` returns "" for a missing key
+    spec.annotations.labels.pop(policy.label, None)
+    scalar = extension.scalar(policy.name)
+    if scalar is not None and isinstance(scalar.value, bool):
+        extension.error(policy.name, f"expected {policy.expected}", f'write {policy.example} or "{OFF}"')
+    elif extension.has(policy.name):
+        if scalar is None or scalar.text != OFF:
+            policy.set(spec, policy.syntax.read(extension, policy.name))
+    elif label is not None:
+        try:
+            policy.set(spec, policy.syntax.parse(label))
+        except ValueError as error:
+            volume.error("labels", f"{policy.label} is not valid", str(error))
