@@ -950,21 +950,27 @@ class VolumeListResult(_message.Message):
 
     VOLUMES_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    WITH_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LocalVolume]: ...
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that were removed on the node without a manager. Only managers see this."""
 
+    @_builtins.property
+    def with_snapshots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that have snapshots in the node's pool. Only managers see this."""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[Global___LocalVolume] | None = ...,
         removed: _abc.Iterable[_builtins.str] | None = ...,
+        with_snapshots: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "volumes", b"volumes", "with_snapshots", b"with_snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2747,6 +2753,92 @@ class VolumeWriteCall(_message.Message):
 Global___VolumeWriteCall: _TypeAlias = VolumeWriteCall  # noqa: Y015
 
 @_typing.final
+class VolumeSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    id: _builtins.str
+    parent_id: _builtins.str
+    """A snapshot that both nodes have, so that only the changes travel. Empty: everything travels."""
+    generation: _builtins.int
+    """The generation of the copy, as the leader knows it."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        id: _builtins.str = ...,
+        parent_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "id", b"id", "parent_id", b"parent_id", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeSnapshot: _TypeAlias = VolumeSnapshot  # noqa: Y015
+
+@_typing.final
+class SnapshotCall(_message.Message):
+    """Sent only by the leader. Each step sends one report, and then its result. See decision 108."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Step:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SnapshotCall._Step.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STEP_UNSPECIFIED: SnapshotCall._Step.ValueType  # 0
+        STEP_LIST: SnapshotCall._Step.ValueType  # 1
+        """Reports the snapshots of the volumes."""
+        STEP_TAKE: SnapshotCall._Step.ValueType  # 2
+        """Takes the snapshots at one moment. They have one ID."""
+        STEP_DELETE: SnapshotCall._Step.ValueType  # 3
+        STEP_SEND: SnapshotCall._Step.ValueType  # 4
+        """After `proceed`, sends the output of `btrfs send` in data frames, compressed with zstd."""
+        STEP_RECEIVE: SnapshotCall._Step.ValueType  # 5
+        """Reads those frames. The result follows when the snapshot is on disk. INVALID_ARGUMENT: the stream was refused."""
+
+    class Step(_Step, metaclass=_StepEnumTypeWrapper): ...
+    STEP_UNSPECIFIED: SnapshotCall.Step.ValueType  # 0
+    STEP_LIST: SnapshotCall.Step.ValueType  # 1
+    """Reports the snapshots of the volumes."""
+    STEP_TAKE: SnapshotCall.Step.ValueType  # 2
+    """Takes the snapshots at one moment. They have one ID."""
+    STEP_DELETE: SnapshotCall.Step.ValueType  # 3
+    STEP_SEND: SnapshotCall.Step.ValueType  # 4
+    """After `proceed`, sends the output of `btrfs send` in data frames, compressed with zstd."""
+    STEP_RECEIVE: SnapshotCall.Step.ValueType  # 5
+    """Reads those frames. The result follows when the snapshot is on disk. INVALID_ARGUMENT: the stream was refused."""
+
+    STEP_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    step: Global___SnapshotCall.Step.ValueType
+    @_builtins.property
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSnapshot]:
+        """STEP_SEND and STEP_RECEIVE have one."""
+
+    def __init__(
+        self,
+        *,
+        step: Global___SnapshotCall.Step.ValueType = ...,
+        snapshots: _abc.Iterable[Global___VolumeSnapshot] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshots", b"snapshots", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotCall: _TypeAlias = SnapshotCall  # noqa: Y015
+
+@_typing.final
 class VolumeReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2775,6 +2867,7 @@ class VolumeReport(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     is_empty: _builtins.bool
     fingerprint: _builtins.str
@@ -2783,6 +2876,8 @@ class VolumeReport(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSnapshot]: ...
     def __init__(
         self,
         *,
@@ -2791,10 +2886,11 @@ class VolumeReport(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         fingerprint: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        snapshots: _abc.Iterable[Global___VolumeSnapshot] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_empty", b"is_empty", "labels", b"labels", "size_bytes", b"size_bytes", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_empty", b"is_empty", "labels", b"labels", "size_bytes", b"size_bytes", "snapshots", b"snapshots", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3183,6 +3279,7 @@ class RelayCall(_message.Message):
     VOLUME_READ_FIELD_NUMBER: _builtins.int
     VOLUME_WRITE_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
     Safe: the server overwrites it.
@@ -3245,6 +3342,8 @@ class RelayCall(_message.Message):
     def volume_write(self) -> Global___VolumeWriteCall: ...
     @_builtins.property
     def backup(self) -> _backups_pb2.BackupCall: ...
+    @_builtins.property
+    def snapshot(self) -> Global___SnapshotCall: ...
     def __init__(
         self,
         *,
@@ -3276,12 +3375,13 @@ class RelayCall(_message.Message):
         volume_read: Global___VolumeReadCall | None = ...,
         volume_write: Global___VolumeWriteCall | None = ...,
         backup: _backups_pb2.BackupCall | None = ...,
+        snapshot: Global___SnapshotCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "snapshot", b"snapshot", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "snapshot", b"snapshot", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write", "backup"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write", "backup", "snapshot"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
-from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.transfer_streams import TransferStreams
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSelection, SavedBackup, SetBackupTargetRequest
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, RelayResult, VolumeReport
 from orch_proto.specs_pb2 import ServiceSpec

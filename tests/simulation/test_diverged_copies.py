@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from orch_manager.api.volume_transfers import planning
-from orch_manager.api.volume_transfers.streams import TransferStreams
+from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, copies_of, forget, record_found
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.conversions import convert

@@ -10,7 +10,7 @@ from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.archives import Import
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.streams import TransferStreams
+from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, forget, record_created, record_found
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer

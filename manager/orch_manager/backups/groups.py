@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from orch_manager.backups.steps import StepFailed
@@ -34,11 +35,16 @@ class Group:
 
     def is_current(self, reader: StoreReader) -> bool:
         """Returns whether the copies still hold the volumes' data, and no move or restore is replacing them."""
-        for volume, generation in self.generations.items():
-            copies = [copy for copy in usable_copies(reader, volume) if not copy.HasField("hold")]
-            if [(copy.node_id, copy.generation) for copy in copies] != [(self.node_id, generation)]:
-                return False
-        return True
+        return are_current(reader, self.node_id, self.generations)
+
+
+def are_current(reader: StoreReader, node_id: str, generations: Mapping[str, int]) -> bool:
+    """Returns whether a node's copies are the only usable ones, have these generations, and are not held."""
+    for volume, generation in generations.items():
+        copies = [copy for copy in usable_copies(reader, volume) if not copy.HasField("hold")]
+        if [(copy.node_id, copy.generation) for copy in copies] != [(node_id, generation)]:
+            return False
+    return True
 
 
 def usable_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
@@ -64,19 +70,30 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
         nodes = ", ".join(sorted(node_name(reader, copy.node_id) for copy in copies))
         advice = f"keep one, and remove the others: orch volume rm --node NODE {volume}"
         raise StepFailed(what, f"it has separate copies on {nodes}", advice)
-    node_id = copies[0].node_id
-    team = owner_by_name(reader, Volume, volume)
-    members = [copies[0]]
-    policies = [policy]
+    members = mounted_together(
+        reader, copies[0], lambda name: [] if policy_of(reader, name) is None else usable_copies(reader, name)
+    )
+    policies = [each for copy in members if (each := policy_of(reader, copy.volume)) is not None]
+    generations = dict(sorted((copy.volume, copy.generation) for copy in members))
+    return Group(copies[0].node_id, owner_by_name(reader, Volume, volume), generations, policies)
+
+
+def mounted_together(
+    reader: StoreReader, first: VolumeCopy, candidates: Callable[[str], list[VolumeCopy]]
+) -> list[VolumeCopy]:
+    """Returns a copy, and those of its node and team that tasks or pods mount with it.
+
+    `candidates` returns the copies of a volume that may join. It joins only if it has just one.
+    """
+    team = owner_by_name(reader, Volume, first.volume)
+    members = [first]
     for member in members:  # the list grows, because a member may have other users
-        tasks = users_of_copies(reader, [member.volume], node_id)
+        tasks = users_of_copies(reader, [member.volume], first.node_id)
         tasks += [example for task in tasks for example in member_examples(reader, task)]
         mounted = {name for task in tasks for name in local_volumes(task)}
         for name in sorted(mounted.difference(each.volume for each in members)):
-            policy = policy_of(reader, name)
-            copies = usable_copies(reader, name)
-            is_here = [copy.node_id for copy in copies] == [node_id]
-            if policy is not None and is_here and owner_by_name(reader, Volume, name) == team:
+            copies = candidates(name)
+            is_here = [copy.node_id for copy in copies] == [first.node_id]
+            if is_here and owner_by_name(reader, Volume, name) == team:
                 members.append(copies[0])
-                policies.append(policy)
-    return Group(node_id, team, dict(sorted((copy.volume, copy.generation) for copy in members)), policies)
+    return members

@@ -424,12 +424,14 @@ def record_restored(
     new.state = CURRENT
     new.generation = max(new.generation + 1, new.superseded_below)
     new.ClearField("hold")
+    new.ClearField("standby")
     for old in replaced:
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
         old.state = SUPERSEDED if is_contained else DIVERGED
         old.ClearField("replicas")
         old.ClearField("hold")
+        old.ClearField("standby")
         _save(transaction, old)
     _end_loss(transaction, new)
     _save(transaction, new)

@@ -38,7 +38,8 @@ EXPECTED = {
     **dict.fromkeys(FOR_DEPLOYERS, Callers.DEPLOYERS),
     **dict.fromkeys(FOR_ADMINS, Callers.ADMINS),
     **dict.fromkeys(
-        ("logs", "volume_read", "volume_write", "volume_supersede", "task_examine", "backup"), Callers.NOBODY
+        ("logs", "volume_read", "volume_write", "volume_supersede", "task_examine", "backup", "snapshot"),
+        Callers.NOBODY,
     ),
 }
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.streams import NodeEnd
 from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.authorization.lookup import resolve
+from orch_manager.relay.transfer_streams import NodeEnd
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.streams import NodeEnd, TransferStreams
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.backups.records import record_of
 from orch_manager.backups.steps import BackupSteps, require_backup_support
+from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.state.backups import settings_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.task_states import node_is_up, should_run

@@ -11,12 +11,13 @@ from orch_manager.api.volume_transfers.archives import Export, Import
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
-from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.standbys.locks import SnapshotLocks
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput
@@ -51,7 +52,8 @@ class VolumeTransferApi:
         self.registry = registry
         self.broker = broker
         self.holds = Holds(registry.store, registry.ids)
-        self._parts = LeaderParts(registry, broker, node_calls, self.holds, node_id)
+        self.snapshot_locks = SnapshotLocks()
+        self._parts = LeaderParts(registry, broker, node_calls, self.holds, self.snapshot_locks, node_id)
 
     def transfer(self, streams: TransferStreams, request: VolumeTransfer) -> Transfer:
         """Returns the transfer that a request describes.

@@ -19,12 +19,13 @@ from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.streams import NodeEnd, TransferStreams
 from orch_manager.authorization.lookup import resolve
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
+from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     UNUSED,
@@ -73,6 +74,7 @@ class LeaderParts:
     broker: RelayBroker
     node_calls: NodeCallClient
     holds: Holds
+    snapshot_locks: SnapshotLocks
     node_id: str
 
 

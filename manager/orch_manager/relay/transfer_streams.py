@@ -49,7 +49,7 @@ class TransferStreams:
     """Runs a transfer beside the client's stream, so that a client that stops reading does not stall a move."""
 
     def __init__(self, registry: SessionRegistry, broker: RelayBroker) -> None:
-        self._registry = registry
+        self.registry = registry
         self._broker = broker
         self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
         self._group = TaskGroup()
@@ -101,8 +101,8 @@ class TransferStreams:
             OrchError: the node is unreachable or refuses. Later failures end the whole transfer.
         """
         await self.wait_for(node_id)
-        name = node_name(self._registry.store, node_id)
-        session = self._registry.sessions.get(node_id)
+        name = node_name(self.registry.store, node_id)
+        session = self.registry.sessions.get(node_id)
         if session is None:
             raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
         async with self._broker.open(node_id, call) as relay:
@@ -123,7 +123,7 @@ class TransferStreams:
 
     async def _next(self, what: str, name: str, outputs: AsyncIterator[RelayOutput]) -> RelayOutput:
         output = await anext(outputs, None)
-        self._active_s = self._registry.clock.monotonic_s()
+        self._active_s = self.registry.clock.monotonic_s()
         if output is None or output.error.code == "UNAVAILABLE":
             raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
         if output.HasField("error"):
@@ -155,9 +155,9 @@ class TransferStreams:
 
     async def _watch(self, what: str, node_id: str, session: object) -> None:
         """Fails when the node's session ends. A node that loses power does not close its streams."""
-        name = node_name(self._registry.store, node_id)
-        while self._registry.sessions.get(node_id) is session:
-            if self._registry.clock.monotonic_s() - self._active_s > _IDLE_S:
+        name = node_name(self.registry.store, node_id)
+        while self.registry.sessions.get(node_id) is session:
+            if self.registry.clock.monotonic_s() - self._active_s > _IDLE_S:
                 raise _stalled(what, name)
             await asyncio.sleep(_WATCH_S)
         raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)

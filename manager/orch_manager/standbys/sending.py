@@ -1,0 +1,92 @@
+"""The leader's end of `SnapshotCall`: gets a snapshot from one node to another, and lists and deletes snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import AsyncExitStack
+
+from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
+from orch_manager.standbys.groups import StandbyGroup
+from orch_manager.standbys.snapshots import Origin, new_snapshot_id, origin_of, outdated
+from orch_manager.state.volume_copies import node_name
+from orch_proto.node_pb2 import ImageTransfer, RelayCall, SnapshotCall, VolumeReport, VolumeSnapshot
+from orch_proto.objects_pb2 import VolumeStandby
+
+
+async def send_snapshot(
+    streams: TransferStreams, group: StandbyGroup, target: str, *, what: str = "", in_full: bool = False
+) -> VolumeStandby:
+    """Takes a snapshot of a group, and returns when it is on the disk of node `target`. It records nothing.
+
+    The caller has the volumes' lock (`SnapshotLocks`). The source then has the snapshot too. It deletes those that
+    are neither recorded nor the parent, so failed attempts do not pile up.
+
+    Args:
+        streams: those of the caller's transfer.
+        group: the copies. They may be held, and their users may run or not.
+        target: the ID of the receiving node.
+        what: the first part of error messages.
+        in_full: use no parent.
+
+    Raises:
+        OrchError: a node is unreachable or refuses. Later failures end the whole transfer.
+    """
+    registry, source = streams.registry, group.node_id
+    what = what or f"cannot send a snapshot of {', '.join(group.volumes)}"
+    on_target = await list_snapshots(streams, what, target, group.volumes)
+    on_source = await list_snapshots(streams, what, source, group.volumes)
+    now_ms = registry.clock.unix_ms()
+    snapshot_id = new_snapshot_id(Origin(now_ms, source), registry.ids.new())
+    snapshots = []
+    unneeded = {}
+    for volume, generation in group.generations.items():
+        parent = "" if in_full else max(on_source[volume] & on_target[volume], default="")
+        snapshots.append(VolumeSnapshot(volume=volume, id=snapshot_id, parent_id=parent, generation=generation))
+        unneeded[volume] = outdated(registry.store, volume, on_source[volume] - {parent})
+    async with AsyncExitStack() as stack:
+        # The target comes first, so that no task is frozen for a snapshot that has nowhere to go.
+        receivers = []
+        for snapshot in snapshots:
+            call = RelayCall(snapshot=SnapshotCall(step=SnapshotCall.STEP_RECEIVE, snapshots=[snapshot]))
+            receiver, _ = await stack.enter_async_context(streams.open(what, target, call))
+            receiver.shown = ImageTransfer(volume=snapshot.volume, peer=node_name(registry.store, target))
+            receivers.append(receiver)
+        await _ask(streams, what, source, SnapshotCall(step=SnapshotCall.STEP_TAKE, snapshots=snapshots))
+        await delete_snapshots(streams, what, source, unneeded)
+        for snapshot, receiver in zip(snapshots, receivers, strict=True):
+            await _relay(streams, what, source, snapshot, receiver)
+    return VolumeStandby(node_id=target, snapshot_id=snapshot_id, taken_at_unix_ms=now_ms)
+
+
+async def list_snapshots(
+    streams: TransferStreams, what: str, node_id: str, volumes: Collection[str]
+) -> dict[str, set[str]]:
+    """Returns the IDs of each volume's snapshots on a node, without those that no leader has named."""
+    call = SnapshotCall(step=SnapshotCall.STEP_LIST, snapshots=[VolumeSnapshot(volume=each) for each in volumes])
+    found: dict[str, set[str]] = {volume: set() for volume in volumes}
+    for snapshot in (await _ask(streams, what, node_id, call)).snapshots:
+        if snapshot.volume in found and origin_of(snapshot.id):
+            found[snapshot.volume].add(snapshot.id)
+    return found
+
+
+async def delete_snapshots(
+    streams: TransferStreams, what: str, node_id: str, ids: Mapping[str, Collection[str]]
+) -> None:
+    """Deletes snapshots, given by volume. Each is named, so the late call of a former leader cannot hit a newer one."""
+    if snapshots := [VolumeSnapshot(volume=volume, id=each) for volume in ids for each in sorted(ids[volume])]:
+        await _ask(streams, what, node_id, SnapshotCall(step=SnapshotCall.STEP_DELETE, snapshots=snapshots))
+
+
+async def _relay(streams: TransferStreams, what: str, source: str, snapshot: VolumeSnapshot, receiver: NodeEnd) -> None:
+    call = RelayCall(snapshot=SnapshotCall(step=SnapshotCall.STEP_SEND, snapshots=[snapshot]))
+    async with streams.open(what, source, call) as (sender, _):
+        sender.on_data = receiver.write
+        await sender.step()
+    await receiver.step(end_of_data=True)
+
+
+async def _ask(streams: TransferStreams, what: str, node_id: str, call: SnapshotCall) -> VolumeReport:
+    async with streams.open(what, node_id, RelayCall(snapshot=call)) as (end, report):
+        await end.reports.get()  # the empty report that ends the call
+    return report
