@@ -298,6 +298,36 @@ class Volumes:
         with rpc_errors(f"plan the restore of volume {name}"):
             return await self._connection.control.PlanRestore(request, timeout=TARGET_TIMEOUT_S)
 
+    async def fail_over(
+        self, name: str, *, snapshot_id: str = "", force: bool = False, on_progress: OnProgress = None
+    ) -> builtins.list[calls.TransferredVolume]:
+        """Switches a volume and its users to its standby. If its node answers, this is a move, and loses nothing.
+
+        Otherwise the writes after the standby's snapshot will be missing, which needs `snapshot_id` or `force`.
+
+        Args:
+            name: the volume. The others in its snapshot switch with it.
+            snapshot_id: accept this snapshot, from `plan_failover`, and no other.
+            force: accept whichever snapshot the standby has.
+            on_progress: receives the progress.
+
+        Returns:
+            The volumes. After a loss they have a ``backup_time_unix_ms``, and the copy on ``source`` is diverged.
+
+        Raises:
+            NotFound: there is no such volume.
+            FailedPrecondition: it has no standby on a node that is up, or the loss was not accepted.
+            Unavailable: the failover was interrupted.
+        """
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name, snapshot_id=snapshot_id, force=force)
+        return await results(self._connection, start, f"fail over volume {name}", on_progress)
+
+    async def plan_failover(self, name: str) -> RestorePlan:
+        """Returns what `fail_over` would do. It has a ``snapshot_id`` if writes may be lost."""
+        request = TransferVolumeRequest(start=VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name))
+        with rpc_errors(f"plan the failover of volume {name}"):
+            return await self._connection.control.PlanRestore(request, timeout=TARGET_TIMEOUT_S)
+
     async def _ask(self, call: calls.VolumeListCall, node: str) -> builtins.list[NodeResponse]:
         return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)
 

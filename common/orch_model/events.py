@@ -17,6 +17,8 @@ from orch_proto.objects_pb2 import Task
 StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The actions that do not continue a sentence as they are.
+#: The action of a volume that has switched to its standby.
+FAILED_OVER: Final = "failed over"
 _PHRASES: Final = {
     "gap": "is incomplete",
     "leader": "became the leader",

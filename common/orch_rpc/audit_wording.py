@@ -119,9 +119,14 @@ def kind_name(kind: types.ObjectKind.ValueType) -> str:
 
 
 def transfer_name(transfer: control.VolumeTransfer) -> str:
-    """Returns the verb for a volume transfer, also for one that this version does not know."""
+    """Returns the kind of a volume transfer, also for one that this version does not know."""
     kinds = control.VolumeTransfer.Kind
     return enum_word(kinds, transfer.kind) if transfer.kind and transfer.kind in kinds.values() else "transfer"
+
+
+def transfer_verb(transfer: control.VolumeTransfer) -> str:
+    """Returns the verb for a volume transfer."""
+    return "fail over" if transfer.kind == transfer.KIND_FAILOVER else transfer_name(transfer)
 
 
 def node_action(text: str, node: Node) -> AuditAction:
@@ -335,12 +340,14 @@ def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditActi
 
 
 def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
-    """Describes an export, import, move or restore of volumes."""
+    """Describes an export, import, move, restore or failover of volumes."""
     start = request.start
     if start.kind == start.KIND_EVACUATE:
         return AuditAction(f"move the volumes of {start.source}", f"node {start.source}")
     subject = f"volume {start.name}".strip()
-    text = f"{transfer_name(start)} {subject}"
+    text = f"{transfer_verb(start)} {subject}"
+    if start.snapshot_id:
+        text += f" to snapshot {start.snapshot_id}"
     if start.new_name:
         text += f" as {start.new_name}"
     if start.source:

@@ -123,7 +123,7 @@ _NODE_RELAYS: Final = {
     _INPUT: Callers.DEPLOYERS,
 }
 _VOLUME_TRANSFERS: Final = {
-    **dict.fromkeys(("export", "import", "move", "restore", _INPUT), Callers.DEPLOYERS),
+    **dict.fromkeys(("export", "import", "move", "restore", "failover", _INPUT), Callers.DEPLOYERS),
     "evacuate": Callers.ADMINS,
 }
 

@@ -3675,6 +3675,8 @@ class VolumeTransfer(_message.Message):
         """Moves all volumes off `source`, each to a node that suits its users."""
         KIND_RESTORE: VolumeTransfer._Kind.ValueType  # 5
         """Like an import, from the backup target."""
+        KIND_FAILOVER: VolumeTransfer._Kind.ValueType  # 6
+        """Like a restore, from the standby. If the volume's node answers, it is a move to the standby's node."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: VolumeTransfer.Kind.ValueType  # 0
@@ -3687,6 +3689,8 @@ class VolumeTransfer(_message.Message):
     """Moves all volumes off `source`, each to a node that suits its users."""
     KIND_RESTORE: VolumeTransfer.Kind.ValueType  # 5
     """Like an import, from the backup target."""
+    KIND_FAILOVER: VolumeTransfer.Kind.ValueType  # 6
+    """Like a restore, from the standby. If the volume's node answers, it is a move to the standby's node."""
 
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -3696,6 +3700,7 @@ class VolumeTransfer(_message.Message):
     AVOIDED_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     NEW_NAME_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -3703,11 +3708,15 @@ class VolumeTransfer(_message.Message):
     target: _builtins.str
     """The node that gets the data. If it is empty, the leader chooses."""
     force: _builtins.bool
-    """Import and move: replace existing data. Evacuate: skip the volumes that cannot move."""
+    """Import and move: replace existing data. Evacuate: skip the volumes that cannot move.
+    Failover: accept the loss of whatever was written after the standby's snapshot.
+    """
     at_unix_ms: _builtins.int
     """Restore: use the newest backup that is not later than this. 0: the newest of all."""
     new_name: _builtins.str
     """Restore: fill a new volume with this name instead."""
+    snapshot_id: _builtins.str
+    """Failover: accept the loss of what was written after this snapshot, and after no other."""
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Evacuate: nodes that must not get a volume, because they are drained too."""
@@ -3723,10 +3732,11 @@ class VolumeTransfer(_message.Message):
         avoided: _abc.Iterable[_builtins.str] | None = ...,
         at_unix_ms: _builtins.int = ...,
         new_name: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3740,6 +3750,12 @@ class RestorePlan(_message.Message):
     STOPPED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     BACKUP_TIMES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    snapshot_id: _builtins.str
+    """Failover: the snapshot that the caller must accept. Empty if nothing is lost."""
+    summary: _builtins.str
+    """Failover: says what is lost, and why."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.TransferredVolume]:
         """What the restore would report. The name in `kept_as` has the time of the plan instead of that of the restore."""
@@ -3761,10 +3777,12 @@ class RestorePlan(_message.Message):
         stopped: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         backup_times_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+        snapshot_id: _builtins.str = ...,
+        summary: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_times_unix_ms", b"backup_times_unix_ms", "stopped", b"stopped", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_times_unix_ms", b"backup_times_unix_ms", "snapshot_id", b"snapshot_id", "stopped", b"stopped", "summary", b"summary", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

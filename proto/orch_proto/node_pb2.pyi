@@ -2908,6 +2908,7 @@ class TransferredVolume(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     BACKUP_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
     KEPT_AS_FIELD_NUMBER: _builtins.int
+    IS_SOURCE_STANDBY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
     """The node that was read, or whose copy was replaced. Empty if there is none."""
@@ -2915,9 +2916,11 @@ class TransferredVolume(_message.Message):
     """The node that was written. Empty for an export."""
     size_bytes: _builtins.int
     backup_time_unix_ms: _builtins.int
-    """Restore: the moment of the data."""
+    """Restore and failover: the moment of the data. 0 for a failover that was a move."""
     kept_as: _builtins.str
-    """Restore: the volume on `target` that has the data which was there before. Empty if there was none."""
+    """Restore and failover: the volume on `target` that has the data which was there before. Empty if there was none."""
+    is_source_standby: _builtins.bool
+    """Move: the old node has the standby now, so the leader removes its copy."""
     def __init__(
         self,
         *,
@@ -2927,10 +2930,11 @@ class TransferredVolume(_message.Message):
         size_bytes: _builtins.int = ...,
         backup_time_unix_ms: _builtins.int = ...,
         kept_as: _builtins.str = ...,
+        is_source_standby: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "kept_as", b"kept_as", "name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_source_standby", b"is_source_standby", "kept_as", b"kept_as", "name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

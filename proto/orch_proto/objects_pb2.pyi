@@ -2854,12 +2854,15 @@ class VolumeStandby(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     TAKEN_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    IS_FINAL_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Empty until the first snapshot has arrived."""
     snapshot_id: _builtins.str
     """The volumes of a group have the same one."""
     taken_at_unix_ms: _builtins.int
     """It has all that was written before this time, by the leader's clock."""
+    is_final: _builtins.bool
+    """It was taken after the copy's node had stopped its tasks for a shutdown, and that node has not returned."""
     @_builtins.property
     def failure(self) -> _backups_pb2.BackupFailure:
         """Set from a failed attempt until the next success."""
@@ -2871,10 +2874,11 @@ class VolumeStandby(_message.Message):
         snapshot_id: _builtins.str = ...,
         taken_at_unix_ms: _builtins.int = ...,
         failure: _backups_pb2.BackupFailure | None = ...,
+        is_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "node_id", b"node_id", "snapshot_id", b"snapshot_id", "taken_at_unix_ms", b"taken_at_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "is_final", b"is_final", "node_id", b"node_id", "snapshot_id", b"snapshot_id", "taken_at_unix_ms", b"taken_at_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

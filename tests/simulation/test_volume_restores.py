@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.api.volume_transfers import restores
+from orch_manager.api.volume_transfers import planning, restores
 from orch_manager.backups.steps import BackupSteps
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
@@ -129,7 +129,7 @@ async def test_a_team_never_gets_the_backup_of_an_earlier_owner_of_the_name(clus
             await restore(cluster, backups, "blog-old_data", new_name=new_name)
     assert await restore(cluster, backups, "blog-old_data", new_name="trial")
     await cluster.set_team("data-before")
-    assert not owner_by_name(cluster.store, Volume, restores.kept_name(cluster.store, "data", 0))
+    assert not owner_by_name(cluster.store, Volume, planning.kept_name(cluster.store, "data", 0))
 
 
 @simulated

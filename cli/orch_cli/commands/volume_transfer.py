@@ -1,4 +1,4 @@
-"""``orch volume export|import|move|restore``: copies the data of volumes."""
+"""``orch volume export|import|move|restore|failover``: copies the data of volumes."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from typing import Final
 
 from orch_cli.archives import archive_output, open_archive
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, note
+from orch_cli.errors import EXIT_OK, CliError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
-from orch_cli.output.transfers import print_restored, print_volumes, transfer_display
+from orch_cli.output.transfers import print_failed_over, print_restored, print_volumes, transfer_display
+from orch_cli.output.waiting import ask, can_ask
 
 
 def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
@@ -108,7 +109,30 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _configure_failover(parser: argparse.ArgumentParser) -> None:
+    _add_common(parser, source=False)
+    parser.add_argument("-f", "--force", action="store_true", help="do not ask before writes are given up")
+
+
+async def _run_failover(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        plan = await cluster.volumes.plan_failover(arguments.name)
+        print(plan.summary, flush=True)
+        for warning in plan.warnings:
+            warn(warning)
+        if plan.snapshot_id and not arguments.force:
+            if not can_ask():
+                raise CliError("nothing was changed", "a failover asks first, and there is no terminal", "add --force")
+            if not ask(f"Fail over to {plan.volumes[0].target}?"):
+                raise CliError("nothing was changed")
+        with transfer_display(quiet=arguments.quiet) as show:
+            switched = await cluster.volumes.fail_over(arguments.name, snapshot_id=plan.snapshot_id, on_progress=show)
+    print_failed_over(switched)
+    return EXIT_OK
+
+
 EXPORT: Final = CommandHandler(_configure_export, _run_export)
+FAILOVER: Final = CommandHandler(_configure_failover, _run_failover)
 IMPORT: Final = CommandHandler(_configure_import, _run_import)
 MOVE: Final = CommandHandler(_configure_move, _run_move)
 RESTORE: Final = CommandHandler(_configure_restore, _run_restore)

@@ -152,8 +152,30 @@ def print_volumes(verb: str, volumes: Iterable[TransferredVolume], *, may_have_d
         if volume.source and may_have_diverged:
             save = export_command(volume.name, volume.source)
             note(f"The copy on {volume.source} may have newer data. To save it when that node is up: {save}")
+        _print_old_copies(volume)
+
+
+def _print_old_copies(volume: TransferredVolume) -> None:
+    if volume.is_source_standby:
+        note(f"Its standby is now on {volume.source}.")
+    elif volume.source:
+        note(f"The old copy stays until you run: orch volume rm --node {volume.source} {volume.name}")
+    if volume.kept_as:
+        note(f"The data that {volume.target} had under that name is kept in {volume.kept_as}.")
+
+
+def print_failed_over(volumes: Iterable[TransferredVolume]) -> None:
+    """Says from when the data is, and where later writes may be."""
+    for volume in volumes:
+        if not volume.backup_time_unix_ms:
+            print_volumes("Moved", [volume])
+            continue
+        moment = format_time(volume.backup_time_unix_ms)
+        print(f"Failed over {volume.name} to {volume.target}, with the data as of {moment}.", flush=True)
         if volume.source:
-            note(f"The old copy stays until you run: orch volume rm --node {volume.source} {volume.name}")
+            save = export_command(volume.name, volume.source)
+            note(f"Any later writes are in the copy on {volume.source}. To save it when that node is up: {save}")
+        _print_old_copies(volume)
 
 
 def print_restored(volumes: Sequence[TransferredVolume]) -> None:

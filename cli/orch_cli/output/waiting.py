@@ -59,8 +59,19 @@ def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services 
 
 
 def can_ask() -> bool:
-    """Returns whether there is a terminal for `Waiter.confirm`."""
+    """Returns whether there is a terminal for `ask`."""
     return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def ask(question: str) -> bool:
+    """Asks a question on the terminal, and returns whether the answer is yes."""
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    # The event loop's handler would act on Ctrl-C only after the answer.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        return sys.stdin.readline().strip().lower() in ("y", "yes")
+    finally:
+        signal.signal(signal.SIGINT, handler)
 
 
 class Waiter:
@@ -101,15 +112,9 @@ class Waiter:
     def confirm(self, question: str) -> bool:
         """Asks a question on the terminal. The time until the answer does not count."""
         asked_s = time.monotonic()
-        print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-        # The event loop's handler would act on Ctrl-C only after the answer.
-        handler = signal.signal(signal.SIGINT, signal.default_int_handler)
-        try:
-            answer = sys.stdin.readline()
-        finally:
-            signal.signal(signal.SIGINT, handler)
+        is_agreed = ask(question)
         self._started_s += time.monotonic() - asked_s
-        return answer.strip().lower() in ("y", "yes")
+        return is_agreed
 
     def on_notice(self, notice: orch.Notice) -> None:
         """Prints a notice of the client, through the progress display if there is one."""

@@ -30,6 +30,8 @@ class Liveness:
         self._longest_ms = 0
         self._due_s: dict[str, float] = {}
         self._heard_s: dict[str, float] = {}
+        #: The nodes whose time in `_heard_s` is only when this leader began to wait for them.
+        self._never_heard: set[str] = set()
         #: The nodes that this leader has not heard yet, and until when it waits for them because others still arrive.
         self._unheard: set[str] = set()
         self._arriving_until_s = 0.0
@@ -75,6 +77,7 @@ class Liveness:
             self._unheard.remove(node_id)
             self._arriving_until_s = now_s + self.grace_ms / 1000 if self.spread_s else 0.0
         self._heard_s[node_id] = now_s
+        self._never_heard.discard(node_id)
         self._set(node_id, now_s + self.grace_ms / 1000)
 
     def record_message(self, node_id: str, now_s: float) -> None:
@@ -100,6 +103,7 @@ class Liveness:
             self._unheard.update(new)
         self._due_s.update(dict.fromkeys(new, now_s))  # they count towards the period
         due_s = now_s + self.period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000 + 2 * self.spread_s
+        self._never_heard.update(new)
         for node_id in new:
             self._heard_s[node_id] = now_s
             self._set(node_id, due_s)
@@ -120,6 +124,12 @@ class Liveness:
         """Returns the whole seconds for which this leader has waited for a node."""
         return int(now_s - self._heard_s.get(node_id, now_s) + 0.001)
 
+    def known_silence_s(self, node_id: str, now_s: float) -> float | None:
+        """Returns the seconds since a node's last message, or None if this leader does not know them."""
+        if node_id in self._never_heard or node_id not in self._heard_s:
+            return None
+        return now_s - self._heard_s[node_id]
+
     @property
     def awaited(self) -> Collection[str]:
         """The IDs of the nodes with a deadline."""
@@ -134,12 +144,14 @@ class Liveness:
         """Discards the deadlines of an earlier term."""
         self._due_s.clear()
         self._heard_s.clear()
+        self._never_heard.clear()
         self._unheard.clear()
 
     def forget(self, node_id: str) -> None:
         """Stops tracking a node."""
         self._due_s.pop(node_id, None)
         self._heard_s.pop(node_id, None)
+        self._never_heard.discard(node_id)
         self._unheard.discard(node_id)
 
     def overdue(self, now_s: float) -> list[str]:

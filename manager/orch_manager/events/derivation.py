@@ -17,7 +17,7 @@ from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
 from orch_model.backups.times import backup_time
 from orch_model.bounds.kinds import as_duration
-from orch_model.events import event_labels, failure_text
+from orch_model.events import FAILED_OVER, event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services import effects, rebalance_moves
@@ -245,6 +245,10 @@ class EventDeriver:
     def _transfer_fact(self, held: VolumeCopy) -> _Fact:
         hold = held.hold
         target = self._node_name(hold.target_node_id or held.node_id)
+        if hold.is_failover:
+            source = held.node_name or self._node_name(held.node_id)
+            moment = backup_time(hold.backup_time_unix_ms)
+            return _Fact(WARNING, FAILED_OVER, f"from {source} to {target}, with the data as of {moment}")
         if hold.backup_time_unix_ms:
             return _Fact(CHANGE, "restored", f"on {target}, as of {backup_time(hold.backup_time_unix_ms)}")
         if hold.is_import:

@@ -107,6 +107,7 @@ class Holds:
                 hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
                 hold.is_import = plan.is_import
                 hold.backup_time_unix_ms = plan.backup_time_unix_ms
+                hold.is_failover = bool(plan.snapshot_id)
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
             live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))
@@ -167,7 +168,8 @@ class Holds:
                 is_in_use = copy.state == CURRENT and copy.replicas
                 if not is_in_use:
                     edited = transaction.edit(VolumeCopy, copy.id)
-                    edited.state = DIVERGED if copy.state == CURRENT else SUPERSEDED  # it may keep its own data
+                    has_own_data = copy.state == CURRENT or (volume in plan.kept and copy.state != SUPERSEDED)
+                    edited.state = DIVERGED if has_own_data else SUPERSEDED
                     edited.ClearField("replicas")
                     transaction.update(edited)
 
@@ -186,7 +188,7 @@ class Holds:
         def write(transaction: Transaction) -> None:
             _require_hold(transaction, plan, operation_id)
             volume_copies.forget(transaction, plan.source, plan.absent)
-            for name in plan.kept:
+            for name in filter(None, plan.kept.values()):
                 volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, superseded_below=1))
             for volume in plan.volumes:
                 volume_copies.record_restored(
@@ -203,6 +205,10 @@ class Holds:
 def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
     """Returns whether another node has got the data since a plan was made, for example during an upload."""
     states = {copy.node_id: copy.state for copy in volume_copies.copies_of(transaction, volume)}
+    if plan.snapshot_id:
+        standby = (copy_on(transaction, volume, plan.source) or VolumeCopy()).standby
+        if (standby.node_id, standby.snapshot_id) != (plan.target, plan.snapshot_id):
+            return True
     if plan.source != plan.target:
         has_ended_loss = plan.is_import and plan.source not in states and CURRENT in states.values()
         return has_ended_loss or states.get(plan.source) in REPLACED

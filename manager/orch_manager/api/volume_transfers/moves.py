@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from typing import Any
@@ -19,6 +19,8 @@ from orch_manager.state.volume_copies import (
     SUPERSEDED,
     actual_state,
     copy_on,
+    kept_copies,
+    require_room,
 )
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
@@ -65,7 +67,8 @@ class Move(Transfer):
                         raise
                     await self._warn(f"{error.what}: {error.why}")
 
-    async def _move(self, name: str, source: str, target: str, *, force: bool) -> None:
+    async def _move(self, name: str, source: str, target: str, *, force: bool, keeps_data: bool = False) -> None:
+        """With `keeps_data`, a copy on the target that may have data of its own gets another name."""
         old, new = copy_on(self._store, name, source), copy_on(self._store, name, target)
         is_superseded = old is not None and old.state == SUPERSEDED
         is_replaced = old is not None and old.state in REPLACED
@@ -82,9 +85,14 @@ class Move(Transfer):
         volumes = await self._read(planning.with_companions, name, source)
         await self._check_access(volumes, source)
         targets = [target] if target else await self._read(self._suitable_targets, volumes, source)
+        plan = Plan(self._what, volumes, source, "", force)
+        if keeps_data:
+            plan = replace(plan, kept=await self._names_for_kept(volumes, target))
+            for kept in filter(None, plan.kept.values()):
+                await self._read(require_room, kept, plan.what)
         with self._holds.operation() as operation_id:
             async with AsyncExitStack() as stack:
-                plan, copies = await self._open_move(stack, Plan(self._what, volumes, source, "", force), targets)
+                plan, copies = await self._open_move(stack, plan, targets)
                 if others := ", ".join(volumes[1:]):
                     self._streams.say(f"Moving {others} too, because the same tasks need it.")
                 replaced = await self._stop_users(plan, operation_id)
@@ -114,10 +122,11 @@ class Move(Transfer):
                 # An empty volume is never worth more than old data.
                 there = copy_on(self._store, name, plan.target)
                 is_superseded = there is not None and there.state == SUPERSEDED
-                may_replace = plan.force or (is_superseded and not found.is_empty)
+                may_replace = plan.force or name in plan.kept or (is_superseded and not found.is_empty)
                 write = calls.VolumeWriteCall(
                     name=name, exact=True, replace=may_replace, needed_bytes=needed_bytes, labels=found.labels
                 )
+                write.keep_as = plan.kept.get(name, "")
                 copies.append(_Copy(name, reader, await self._open_writer(attempt, plan, write), found.size_bytes))
             return copies
 
@@ -135,6 +144,34 @@ class Move(Transfer):
             why = f"the copy on {self._name(plan.target)} differs from the original, so it was discarded"
             raise FailedPrecondition(plan.what, why, "check both disks, and that no other program writes to the volume")
         return written.size_bytes
+
+    async def _names_for_kept(self, volumes: Sequence[str], target: str) -> dict[str, str]:
+        """Returns the `Plan.kept` that saves each copy on the target, unless it is superseded."""
+        now_ms = self._leader.registry.clock.unix_ms()
+        names = {}
+        for name in volumes:
+            with_data = [found for found in await self._listed(name, target) if not found.is_empty]
+            if with_data and actual_state(self._store, target, with_data[0]) != SUPERSEDED:
+                names[name] = planning.kept_name(self._store, name, now_ms)
+            elif not with_data and name in kept_copies(self._store, target):
+                names[name] = ""
+        return names
+
+    async def _stage_snapshot(
+        self, stack: AsyncExitStack, plan: Plan, writes: Mapping[str, calls.VolumeWriteCall], snapshot_id: str
+    ) -> list[NodeEnd]:
+        """Has the target make writable copies of a snapshot that it has, ready for the switch."""
+        group_id = self._leader.registry.ids.new()
+        writers = []
+        for name, options in writes.items():
+            write = calls.VolumeWriteCall(name=name, keep_as=plan.kept.get(name), group_id=group_id)
+            write.group_size = len(writes)
+            write.as_subvolume, write.snapshot_id = True, snapshot_id
+            write.MergeFrom(options)
+            writers.append(await self._open_writer(stack, plan, write))
+        for writer in writers:
+            await writer.step(end_of_data=True)
+        return writers
 
     def _no_current_copy(self, source: str) -> FailedPrecondition:
         advice = f"to return to its data, export it with --from {self._name(source)}, and import that"

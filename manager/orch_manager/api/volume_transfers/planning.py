@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.data_safety.copies import users_of_copies
@@ -32,7 +32,7 @@ from orch_model.services.releases import serving_specs
 from orch_model.services.revisions import waits_for_data
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
-from orch_model.volumes.copies import keep_refusal, must_keep
+from orch_model.volumes.copies import keep_refusal, must_keep, name_before_restore
 from orch_model.volumes.drivers import file_system_of
 from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeTransfer
@@ -40,6 +40,9 @@ from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
 from orch_support.text import first_few
+
+#: No team can have this name, so the names that start with it are the administrators'.
+_NO_TEAM: Final = "service"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +57,12 @@ class Plan:
     target: str
     force: bool
     is_import: bool = False
-    #: Only for a restore: the time of its backup.
+    #: Only for a restore or a failover: the time of its data.
     backup_time_unix_ms: int = 0
-    #: The new volumes in which the target keeps the data that a restore replaces.
-    kept: tuple[str, ...] = ()
+    #: Only for a failover: the standby's snapshot, which replaces the copies.
+    snapshot_id: str = ""
+    #: For each volume whose data on the target is kept, the new volume that gets it. Empty if it has no files.
+    kept: Mapping[str, str] = field(default_factory=dict)
     #: The volumes of a restored group that the source does not have. Their records there only carry the hold.
     absent: tuple[str, ...] = ()
 
@@ -194,6 +199,13 @@ def movable_volumes(reader: StoreReader, node_id: str) -> list[str]:
     return sorted(name for name in current if not stays(name) and not has_file_system(reader, name))
 
 
+def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
+    """Returns a name for the data that a restore replaces. It has the volume's owner, which its name may not show."""
+    owner = owner_by_name(reader, Volume, volume)
+    name = name_before_restore(volume, now_ms)
+    return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
+
+
 def check_users(reader: StoreReader, plan: Plan) -> None:
     """Checks that the tasks that use the copies may be stopped.
 
@@ -216,7 +228,8 @@ def check_replaceable(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: one must be kept, even with --force.
     """
     for volume in plan.volumes:
-        require_deletable(reader, plan.what, volume, plan.target)
+        if volume not in plan.kept:
+            require_deletable(reader, plan.what, volume, plan.target)
 
 
 def check_quota(reader: StoreReader, plan: Plan) -> None:
@@ -226,7 +239,8 @@ def check_quota(reader: StoreReader, plan: Plan) -> None:
         PolicyRefusal: they do not.
     """
     for volume in plan.volumes:
-        if copy_on(reader, volume, plan.target) is None:
+        # A full quota must not keep a database down. The failover adds one copy, and the next needs another outage.
+        if copy_on(reader, volume, plan.target) is None and not plan.snapshot_id:
             require_room(reader, volume, plan.what)
 
 

@@ -28,7 +28,6 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.backups.repositories import repository_of, unlocked
 from orch_model.backups.times import backup_time, backups_until
-from orch_model.volumes.copies import name_before_restore
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
@@ -37,8 +36,6 @@ from orch_proto.objects_pb2 import Node, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
-#: No team can have this name, so the names that start with it are the administrators'.
-_NO_TEAM: Final = "service"
 _LISTED_BACKUPS: Final = 100
 
 
@@ -189,7 +186,7 @@ class Restore(Transfer):
                 replace=not request.new_name,
                 needed_bytes=backups[name].size_bytes,
                 backup=BackupSource(target=settings.target, repository=repository, backup_id=backups[name].id),
-                keep_as=kept_name(self._store, name, now_ms),
+                keep_as=planning.kept_name(self._store, name, now_ms),
                 group_size=len(volumes),
             )
             writes.append(write)
@@ -215,7 +212,7 @@ class Restore(Transfer):
                 await self._check(plan)
                 replaced = await self._stop_users(plan, operation_id)
                 kept = {each.name: each.keep_as for each in writes if await self._has_data(each.name, plan.target)}
-                await self._switch(replace(plan, kept=tuple(kept.values())), operation_id, writers)
+                await self._switch(replace(plan, kept=kept), operation_id, writers)
         for write in writes:
             result = TransferredVolume(name=write.name, size_bytes=write.needed_bytes, kept_as=kept.get(write.name, ""))
             result.backup_time_unix_ms = plan.backup_time_unix_ms
@@ -302,13 +299,6 @@ def _stopped_services(reader: StoreReader, volumes: Sequence[str], node_ids: Seq
     users = {task.id for task in planning.users(reader, volumes, *node_ids)}
     live = (task for node_id in node_ids for task in reader.find(Task, node_id=node_id) if should_run(task))
     return sorted({task.service_name for task in live if task.id in users or task.partner_task_id in users})
-
-
-def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
-    """Returns a name for the data that a restore replaces. It has the volume's owner, which its name may not show."""
-    owner = owner_by_name(reader, Volume, volume)
-    name = name_before_restore(volume, now_ms)
-    return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
 
 
 def _are_saved_together(one: SavedBackup, other: SavedBackup) -> bool:

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from orch_manager.api.volume_transfers.archives import Export, Import
+from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
@@ -33,11 +34,12 @@ _KINDS: Final[Mapping[int, type[Transfer]]] = {
     VolumeTransfer.KIND_MOVE: Move,
     VolumeTransfer.KIND_EVACUATE: Move,
     VolumeTransfer.KIND_RESTORE: Restore,
+    VolumeTransfer.KIND_FAILOVER: Failover,
 }
 
 
 class VolumeTransferApi:
-    """Serves exports, imports, moves and restores on the leader.
+    """Serves exports, imports, moves, restores and failovers on the leader.
 
     Args:
         registry: the agents' sessions, and through them the store.
@@ -66,10 +68,11 @@ class VolumeTransferApi:
         return _KINDS[request.kind](self._parts, streams, request)
 
     async def plan_restore(self, request: VolumeTransfer) -> RestorePlan:
-        """Returns what a restore would do, and raises its errors."""
-        if request.kind != request.KIND_RESTORE:
-            raise InvalidArgument("cannot plan the transfer", "only a restore has a plan")
-        return await RestoreDryRun(self._parts, TransferStreams(self.registry, self.broker), request).plan()
+        """Returns what a restore or a failover would do, and raises its errors."""
+        if request.kind not in (request.KIND_RESTORE, request.KIND_FAILOVER):
+            raise InvalidArgument("cannot plan the transfer", "only a restore and a failover have a plan")
+        dry_run = RestoreDryRun if request.kind == request.KIND_RESTORE else FailoverDryRun
+        return await dry_run(self._parts, TransferStreams(self.registry, self.broker), request).plan()
 
     async def serve(self, context: Any) -> AsyncGenerator[RelayOutput]:
         """Runs the transfer that the first message describes."""

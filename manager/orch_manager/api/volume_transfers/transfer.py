@@ -46,8 +46,8 @@ from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import RelayCall, RelayOutput, TransferredVolume
-from orch_proto.objects_pb2 import Node, Service, Task
-from orch_rpc.audit_wording import transfer_name
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
+from orch_rpc.audit_wording import transfer_verb
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import (
     FailedPrecondition,
@@ -88,7 +88,7 @@ class Transfer(ABC):
         self._streams = streams
         self._request = request
         self._kind = request.KIND_MOVE if request.kind == request.KIND_EVACUATE else request.kind
-        self._verb = transfer_name(VolumeTransfer(kind=self._kind))
+        self._verb = transfer_verb(VolumeTransfer(kind=self._kind))
         self._what = f"cannot {self._verb} volume {request.name}"
         self._name = partial(node_name, self._store)
 
@@ -170,7 +170,8 @@ class Transfer(ABC):
         await self._read(planning.check_replaceable, plan)
         await self._read(planning.check_users, plan)
         await self._read(planning.check_quota, plan)
-        await self._read(planning.check_target, plan)
+        if not plan.snapshot_id:  # a failover has no other node to choose
+            await self._read(planning.check_target, plan)
 
     async def _check_companions(self, plan: Plan) -> None:
         """Checks that new data on another node does not separate running tasks from their other volumes."""
@@ -208,13 +209,13 @@ class Transfer(ABC):
         async with AsyncExitStack() as attempt:
             opening = self._streams.open(plan.what, plan.target, RelayCall(volume_write=call))
             writer, present = await attempt.enter_async_context(opening)
-            require_deletable(
-                self._store, plan.what, call.name, plan.target, await self._listed(call.name, plan.target)
-            )
+            if call.name not in plan.kept:
+                listed = await self._listed(call.name, plan.target)
+                require_deletable(self._store, plan.what, call.name, plan.target, listed)
             if not present.is_empty and not call.replace:
                 raise FailedPrecondition(plan.what, f"the copy of {call.name} on {node} is not empty", FORCE_ADVICE)
             stack.push_async_exit(attempt.pop_all())
-        if not present.is_empty and not plan.force:
+        if not present.is_empty and not plan.force and not call.keep_as:
             self._streams.say(f"The superseded copy of {call.name} on {node} is replaced once the new one is verified.")
         return writer
 
@@ -247,11 +248,13 @@ class Transfer(ABC):
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
         for name, size_bytes in sizes.items():
-            await self._report(plan, TransferredVolume(name=name, size_bytes=size_bytes))
+            await self._report(plan, TransferredVolume(name=name, size_bytes=size_bytes, kept_as=plan.kept.get(name)))
         await self._wait_for_users(plan, replaced)
 
     def _add_nodes(self, plan: Plan, result: TransferredVolume) -> None:
         has_old_copy = plan.source != plan.target and copy_on(self._store, result.name, plan.source) is not None
+        standby = (copy_on(self._store, result.name, plan.target) or VolumeCopy()).standby
+        result.is_source_standby = not plan.is_import and standby.node_id == plan.source
         result.source = self._name(plan.source) if has_old_copy else ""
         result.target = self._name(plan.target)
 
