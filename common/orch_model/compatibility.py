@@ -21,7 +21,7 @@ SCHEMA_VERSION: Final = 2
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
 SCHEMA_RELEASE: Final = "0.2.0.dev0"
 #: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
-AGENT_PROTOCOL_VERSION: Final = 4
+AGENT_PROTOCOL_VERSION: Final = 5
 #: The first protocol version whose nodes know teams.
 TEAMS_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes save and restore backups.
@@ -30,6 +30,8 @@ BACKUPS_PROTOCOL_VERSION: Final = 3
 KEPT_LOGS_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes apply guards and the other options of routes.
 GUARDS_PROTOCOL_VERSION: Final = 4
+#: The first protocol version whose nodes have pools, standbys and leases.
+STANDBYS_PROTOCOL_VERSION: Final = 5
 #: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
 USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")

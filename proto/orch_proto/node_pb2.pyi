@@ -650,6 +650,7 @@ class LocalVolume(_message.Message):
     IS_EMPTY_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
+    IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
@@ -672,12 +673,14 @@ class LocalVolume(_message.Message):
     """The node refuses tasks that expect a generation below this one."""
     is_kept: _builtins.bool
     """The node deletes it only for a VolumeRemoveCall with names_copy."""
+    is_subvolume: _builtins.bool
+    """Its data is in the node's pool."""
     state: _types_pb2.VolumeCopyState.ValueType
     """The manager sets the remaining fields. The state is unspecified for a volume that ties no task to its node."""
     is_held: _builtins.bool
     """A move or an import is using it."""
     is_missing: _builtins.bool
-    """It is on record, but not on the node's disk."""
+    """It is on record, but not on the node's disk. The node sets this too, if it lacks the subvolume."""
     is_unseen: _builtins.bool
     """It is on record, and the node did not answer or was not asked."""
     last_backup_unix_ms: _builtins.int
@@ -717,6 +720,7 @@ class LocalVolume(_message.Message):
         is_empty: _builtins.bool = ...,
         superseded_below: _builtins.int = ...,
         is_kept: _builtins.bool = ...,
+        is_subvolume: _builtins.bool = ...,
         state: _types_pb2.VolumeCopyState.ValueType = ...,
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         users: _abc.Iterable[_builtins.str] | None = ...,
@@ -727,7 +731,7 @@ class LocalVolume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
@@ -2714,6 +2718,8 @@ class VolumeWriteCall(_message.Message):
     KEEP_AS_FIELD_NUMBER: _builtins.int
     GROUP_ID_FIELD_NUMBER: _builtins.int
     GROUP_SIZE_FIELD_NUMBER: _builtins.int
+    AS_SUBVOLUME_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     exact: _builtins.bool
     """As in VolumeReadCall. The second report has the fingerprint."""
@@ -2725,6 +2731,12 @@ class VolumeWriteCall(_message.Message):
     group_id: _builtins.str
     """The calls with the same ID replace their volumes together, at the first `proceed`, or not at all."""
     group_size: _builtins.int
+    as_subvolume: _builtins.bool
+    """The new data is a subvolume in the node's pool."""
+    snapshot_id: _builtins.str
+    """Stages a writable snapshot of this snapshot of the volume, in place of an archive. It implies `as_subvolume`.
+    The messages are those of `backup`, but the node needs the snapshot for its first report.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2743,10 +2755,12 @@ class VolumeWriteCall(_message.Message):
         keep_as: _builtins.str = ...,
         group_id: _builtins.str = ...,
         group_size: _builtins.int = ...,
+        as_subvolume: _builtins.bool = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "exact", b"exact", "group_id", b"group_id", "group_size", b"group_size", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_subvolume", b"as_subvolume", "backup", b"backup", "exact", b"exact", "group_id", b"group_id", "group_size", b"group_size", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,7 +22,7 @@ from gateway.clients import CACHE
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.restoring import restore_volume
 from orch_agent.errors import RelayFailed
-from orch_agent.volumes.unpacking import NoSpace
+from orch_agent.volumes.errors import NoSpace
 from orch_kernel.process import stat_fields
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSource, BackupTarget, Repository, Retention, SavedBackup

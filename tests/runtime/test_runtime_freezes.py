@@ -12,7 +12,7 @@ import pytest
 
 from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer
 from orch_agent.task.freeze_gate import FreezeGate
-from orch_agent.volumes.store import VolumeError
+from orch_agent.volumes.errors import VolumeError
 from orch_proto.objects_pb2 import Task
 from orch_runtime import names
 from orch_runtime.protocol import ContainerState

@@ -20,9 +20,9 @@ import pytest
 from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer
 from orch_agent.backups.snapshots.interface import VolumeSnapshot
 from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
+from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeNotFound
 from orch_agent.volumes.reading import fingerprint
-from orch_agent.volumes.store import StagedData, VolumeError, VolumeNotFound, VolumeStore
-from orch_agent.volumes.unpacking import NoSpace
+from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_proto.node_pb2 import ImageTransfer
 from orch_support.waiting import run_unless
 from runtime.runtime_node import wait_for

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeError
 from orch_kernel.mounts import mount
 from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults

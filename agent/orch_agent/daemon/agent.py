@@ -16,6 +16,7 @@ import grpc
 from orch_agent.assignments import AssignedObjects
 from orch_agent.backups.restoring import restore_volume
 from orch_agent.backups.service import BackupCalls
+from orch_agent.backups.snapshots.btrfs import BtrfsSnapshotter
 from orch_agent.backups.snapshots.freezing import TaskFreezer
 from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.containers.file_calls import FileCalls
@@ -358,7 +359,7 @@ class Agent:
         controllers = self._worker.controllers
         file_calls = FileCalls(self._worker, context, self._record_file_event)
         freezer = TaskFreezer(self._runtime_link.path, self._worker, context.freezes, self._in_use.mounts)
-        snapshotter = RsyncSnapshotter(self._volumes, freezer)
+        snapshotter = BtrfsSnapshotter(self._volumes, freezer, RsyncSnapshotter(self._volumes, freezer))
         return RelayServer(
             node_id=self._membership.node_id,
             logs=LogStreams(self._node, self._logs, self._assigned_objects, controllers),
@@ -585,6 +586,7 @@ class Agent:
             route_problem=self._ingress.problem,
             cdi=self._preparer.cdi.catalogue,
         )
+        description.btrfs_problem = self._volumes.pool.problem()
         description.shortages.extend(self._shortages.shortages)
         for shortage in description.shortages:
             shortage.blocks_tasks = self._health.is_unusable(shortage.capacity.path)

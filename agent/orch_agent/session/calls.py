@@ -17,7 +17,7 @@ from orch_agent.packet_client import PacketLink
 from orch_agent.session.image_calls import ImageCalls, resolve_in_registry
 from orch_agent.session.volume_calls import VolumeCalls
 from orch_agent.task.kept_containers import KeptContainers
-from orch_agent.volumes.store import InvalidVolumeName, VolumeError, VolumeNotFound
+from orch_agent.volumes.errors import InvalidVolumeName, VolumeError, VolumeNotFound
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference
 from orch_images.registry.errors import NotInRegistry
 from orch_model.nodes import CALLS_AFTER_REMOVALS

@@ -8,7 +8,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from orch_agent.session.image_calls import unix_ms
-from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.errors import VolumeError, VolumeInUse, VolumeNotFound
+from orch_agent.volumes.store import Volume, VolumeStore
 from orch_agent.worker.in_use import InUse
 from orch_images.files import tree_bytes
 from orch_model.prune_filters import is_selected
@@ -101,6 +102,8 @@ class VolumeCalls:
             is_empty=self._store.is_empty(volume.name),
             superseded_below=self._store.superseded_below(volume.name),
             is_kept=self._store.is_kept(volume.name),
+            is_subvolume=volume.is_subvolume,
+            is_missing=volume.is_missing,
         )
 
 

@@ -11,8 +11,8 @@ from orch_agent.runtime import Runtime
 from orch_agent.task.images import TaskImages
 from orch_agent.task.policy import TaskPolicy
 from orch_agent.task.setup import mounts
+from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeError
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo
 from orch_model.images.image_mounts import image_mounts, mounted_image

@@ -16,8 +16,9 @@ from orch_agent.assignments import AssignedObjects
 from orch_agent.logs.log_store import LogStore
 from orch_agent.task.kept_containers import KeptContainer, KeptContainers
 from orch_agent.task.orphans import check_not_orphaned, move_to_volume
+from orch_agent.volumes.errors import VolumeInUse, VolumeNotFound
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo
 from orch_model.services.modes import is_standalone

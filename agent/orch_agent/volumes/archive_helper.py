@@ -17,7 +17,7 @@ import msgspec
 
 from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
 from orch_agent.volumes import reading, unpacking
-from orch_agent.volumes.store import VolumeError
+from orch_agent.volumes.errors import VolumeError
 from orch_images import files
 from orch_images.errors import ImageError
 from orch_kernel import KernelError, private_root, process

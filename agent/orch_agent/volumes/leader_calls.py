@@ -11,8 +11,7 @@ import grpc
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.errors import RelayFailed
-from orch_agent.volumes.store import VolumeError, VolumeNotFound
-from orch_agent.volumes.unpacking import NoSpace
+from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeNotFound
 from orch_images.errors import ImageError
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls

@@ -19,7 +19,8 @@ from weakref import WeakValueDictionary
 from orch_agent.errors import HelperDied, RelayFailed
 from orch_agent.helper_process import start_helper
 from orch_agent.volumes import mount_helper
-from orch_agent.volumes.store import VolumeError, mounted_paths
+from orch_agent.volumes.errors import VolumeError
+from orch_agent.volumes.mount_table import mounted_paths
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_key
 from orch_model.volumes.drivers import FileSystem

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from orch_agent.volumes.store import VolumeError
+from orch_agent.volumes.errors import VolumeError
 from orch_images.tar.reader import TarEntry, TarEntryKind
 from orch_images.tar.sparse import Extent
 from orch_images.tar.tree import TreeFile, as_hard_link, live_content, read_padded, walk

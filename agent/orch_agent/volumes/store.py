@@ -2,19 +2,23 @@
 
 A volume is created on first use. As in Docker, an empty volume is populated from the image, including owners and modes,
 unless `nocopy` is set. The layout on disk is `NAME/_data` and `NAME/volume.json`.
+For a volume on btrfs, `_data` is a link to a subvolume in the pool.
 """
 
 import contextlib
 import os
-import re
 import secrets
 import stat
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
+from orch_agent.volumes.btrfs.pool import Pool, PoolOptions
+from orch_agent.volumes.errors import InvalidVolumeName, VolumeError, VolumeInUse, VolumeNotFound
+from orch_agent.volumes.mount_table import mount_in
 from orch_agent.volumes.replacement import Replacement, Replacer
 from orch_images import files
 from orch_images.layers.merged import PathProblem, copy_from_image
@@ -23,7 +27,6 @@ from orch_model.events import StoreEventSink
 from orch_model.volumes.copies import export_command
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, VOLUME_NAME
 from orch_support import loggers
-from orch_support.errors import AdvisedError
 from orch_support.loggers import report_damage
 from orch_support.state_files import remove_file, sync_directory, write_file
 
@@ -41,23 +44,6 @@ _KEPT = "kept"
 #: Has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"
 _REMOVALS_KEPT = 1000
-_OCTAL_ESCAPE = re.compile(rb"\\([0-7]{3})")
-
-
-class VolumeError(AdvisedError):
-    """The base class of volume errors. Raised directly when a volume cannot be mounted or populated."""
-
-
-class VolumeNotFound(VolumeError):  # noqa: N818 - named for the condition, as in every errors.py
-    """Raised when there is no volume of that name on this node."""
-
-
-class VolumeInUse(VolumeError):  # noqa: N818
-    """Raised on an attempt to remove a volume that a task has mounted, or that must be kept."""
-
-
-class InvalidVolumeName(VolumeError):  # noqa: N818
-    """Raised when a volume name is not valid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +58,10 @@ class Volume:
     created: str
     #: Describes the damage to `volume.json`. Empty if it is intact.
     damage: str = ""
+    #: Whether the data is in the pool.
+    is_subvolume: bool = False
+    #: Whether that subvolume is not there, as while the pool is not mounted.
+    is_missing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,22 +89,25 @@ class _Metadata(msgspec.Struct):
 class VolumeStore:
     """The volumes below a directory. Safe for concurrent use by threads and processes."""
 
-    def __init__(self, root: Path) -> None:
-        """Creates `root` if necessary and removes staging directories left behind by a crash."""
+    def __init__(self, root: Path, pool: PoolOptions | None = None) -> None:
+        """Creates `root` if necessary, mounts its pool, and removes staging directories left behind by a crash."""
         self._root = root
+        self.pool = Pool(root, pool or PoolOptions())
         #: Receives Docker's volume events, from any thread. Those of one volume have its labels as attributes.
         self.on_event: StoreEventSink = lambda *_: None
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
         self._replacer = Replacer(root, _mark_replaced)
         with files.locked(root / ".lock"):
+            self.pool.mount()
             for leftover in sorted(root.glob(".staging-*")):
                 try:
                     self._replacer.finish()
-                    _refuse_mounts(leftover)
-                    files.remove_tree(leftover)
+                    self._refuse_mounts(leftover)
+                    self._delete(leftover)
                 except (OSError, VolumeError) as error:  # such as an immutable file
                     log.warning("volumes.leftover_kept", path=str(leftover), reason=error)
+            self.pool.tidy()
 
     def ensure(
         self,
@@ -125,21 +118,22 @@ class VolumeStore:
         image_path: str = "",
         nocopy: bool = False,
         durable: bool = True,
+        as_subvolume: bool = False,
     ) -> Volume:
-        """Returns the volume `name`, creating it if necessary. An existing volume keeps its labels.
+        """Returns the volume `name`, creating it if necessary. An existing volume keeps its labels and its form.
 
         Unless `nocopy` is set, an empty volume is populated from `image_path` in `image_layers` (topmost first).
         Damaged metadata is rewritten. `durable` is off for a volume that no task uses after a power loss.
 
         Raises:
             InvalidVolumeName: the name is not valid.
-            VolumeError: the image's content cannot be copied.
+            VolumeError: the image's content cannot be copied, or the pool cannot be used.
         """
         directory = self._directory(name)
         with files.locked(self._root / ".lock"):
             if not directory.exists():
-                self._create(directory, labels or {}, durable=durable)
-            elif self._read(name, directory).damage:
+                self._create(directory, labels or {}, durable=durable, as_subvolume=as_subvolume)
+            elif self.readable(name).damage:
                 (directory / _DATA).mkdir(exist_ok=True)
                 _write_metadata(directory, labels or {}, durable=durable)
         # Copying can be slow, so it locks only this volume.
@@ -165,6 +159,7 @@ class VolumeStore:
             VolumeError: it has vanished, or it was superseded after the state that the managers have.
         """
         forget = f"orch volume rm --node {node} {name}"
+        self._require_pool(name)
         if not (self._directory(name) / _DATA).is_dir() and not (self._root / _REMOVED / name).exists():
             raise VolumeError(
                 f"the data of volume {name} is missing from the disk of {node}",
@@ -225,6 +220,23 @@ class VolumeStore:
         """
         return self._read(name, self._directory(name))
 
+    def readable(self, name: str) -> Volume:
+        """Like `inspect`, but raises `VolumeError` if the volume's subvolume is missing."""
+        self._require_pool(name)
+        volume = self.inspect(name)
+        if volume.is_missing:
+            advice = "use orch volume restore, or give the data up with orch volume rm"
+            raise VolumeError(f"the data of volume {name} is missing from the node's btrfs pool", advice)
+        return volume
+
+    def identity(self, name: str) -> tuple[str, int]:
+        """Returns what changes when a volume is removed or replaced. All subvolumes have the same inode number."""
+        data = self._directory(name) / _DATA
+        try:
+            return os.path.realpath(data), data.stat().st_ino
+        except FileNotFoundError:
+            return "", 0
+
     def names(self, prefix: str = "") -> Sequence[str]:
         """Returns the sorted names that start with a prefix. Unlike `list`, it opens no volume."""
         with os.scandir(self._root) as entries:
@@ -267,20 +279,20 @@ class VolumeStore:
                     f"this copy of volume {name} may have data that no other has",
                     "run orch status on a manager to see how to save and remove it",
                 )
-            _refuse_mounts(directory)
+            self._refuse_mounts(directory)
             directory.rename(trash)
             self.on_event("destroy", name, labels)
         sync_directory(self._root)
-        files.remove_tree(trash)
+        self._delete(trash)
 
     def is_empty(self, name: str) -> bool:
-        """Returns whether a volume has no files or does not exist."""
+        """Returns whether a volume has no files or does not exist. A missing subvolume may have some."""
         with (
             contextlib.suppress(FileNotFoundError, NotADirectoryError),
             os.scandir(self._directory(name) / _DATA) as children,
         ):
             return next(children, None) is None
-        return True
+        return self.pool.data_of(self._directory(name) / _DATA) is None
 
     def is_being_populated(self, name: str) -> bool:
         """Returns whether a volume has only a part of its image's files so far."""
@@ -294,16 +306,36 @@ class VolumeStore:
         data.chmod(0o755)
         return data
 
-    def stage(self, name: str) -> Path:
-        """Returns an empty directory for a volume's next data, with its present owner and mode. `discard` it later."""
-        _refuse_mounts(self._directory(name))  # before the transfer, which may be long
-        present = self._directory(name) / _DATA
-        data = self.stage_empty()
+    def stage(self, name: str, *, as_subvolume: bool = False, from_snapshot: str = "") -> Path:
+        """Returns the directory for a volume's next data, or a link to it. `discard` it later.
+
+        It is a writable snapshot of `from_snapshot`, or else it is empty and has the volume's present owner and mode.
+
+        Raises:
+            VolumeError: the node cannot have a pool, or lacks the snapshot.
+        """
+        self._refuse_mounts(self._directory(name))  # before the transfer, which may be long
+        if from_snapshot:
+            return self._stage_subvolume(name, from_snapshot)
+        data = self._stage_subvolume(name) if as_subvolume else self.stage_empty()
         with contextlib.suppress(FileNotFoundError):
-            status = present.stat()
+            status = (self._directory(name) / _DATA).stat()
             os.chown(data, status.st_uid, status.st_gid)
             data.chmod(stat.S_IMODE(status.st_mode))
         return data
+
+    def _stage_subvolume(self, name: str, from_snapshot: str = "") -> Path:
+        link = self._new_staging_path() / _DATA
+        link.parent.mkdir(mode=0o700)
+        try:
+            self.pool.create_data(link, name, from_snapshot)
+        except OSError as error:
+            self._delete(link.parent)
+            raise VolumeError(f"cannot create a subvolume: {error}", "see dmesg on the node") from error
+        except VolumeError:
+            link.parent.rmdir()
+            raise
+        return link
 
     def commit(self, group: Sequence[StagedData], *, users: Callable[[str], Sequence[str]]) -> None:
         """Makes staged and synced data that of its volumes: of all or of none, even after a crash.
@@ -329,7 +361,7 @@ class VolumeStore:
         keep_as = "" if self.is_empty(name) else staged.keep_as
         if keep_as and self._directory(keep_as).exists():
             raise VolumeError(f"cannot keep the data of volume {name}, because {keep_as} exists", "try again")
-        _refuse_mounts(directory)
+        self._refuse_mounts(directory)
         labels = self._read(name, directory).labels if directory.exists() else {}
         _write_metadata(staging, staged.labels or labels, durable=True)
         return Replacement(name, staging.name, staging.stat().st_ino, keep_as)
@@ -342,18 +374,33 @@ class VolumeStore:
             self._replacer.finish()
             with contextlib.suppress(FileNotFoundError):
                 staged.parent.rename(trash)
-        files.remove_tree(trash)
+        self._delete(trash)
+
+    def _delete(self, staging: Path) -> None:
+        """Removes a staging directory and its subvolume. Without the pool, that is left to a later start."""
+        try:
+            self.pool.remove_data(staging / _DATA)
+        except VolumeError as error:
+            log.warning("volumes.leftover_kept", path=str(staging), reason=error)
+        else:
+            files.remove_tree(staging)
+
+    def _require_pool(self, name: str) -> None:
+        if self.pool.data_of(self._directory(name) / _DATA) and self.pool.exists() and not self.pool.mount():
+            raise VolumeError(f"the data of volume {name} is missing from its node", self.pool.problem())
+
+    def _refuse_mounts(self, directory: Path) -> None:
+        """Raises `VolumeInUse` if deleting a volume would also empty a file system that somebody has mounted in it."""
+        for part in (directory, self.pool.data_of(directory / _DATA)):
+            if point := part and mount_in(part):
+                raise VolumeInUse(f"a file system is mounted at {point}, and would lose its files", "unmount it first")
 
     def _new_staging_path(self) -> Path:
         """Returns a path for data that is not, or no longer, a volume's. The next start removes what is left there."""
         return self._root / f".staging-{secrets.token_hex(8)}"
 
-    def _create(self, directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:
-        stage = self._new_staging_path()
-        data = stage / _DATA
-        data.mkdir(parents=True)
-        stage.chmod(0o700)
-        data.chmod(0o755)
+    def _create(self, directory: Path, labels: Mapping[str, str], *, durable: bool, as_subvolume: bool) -> None:
+        stage = (self._stage_subvolume(directory.name) if as_subvolume else self.stage_empty()).parent
         _write_metadata(stage, labels, durable=durable)
         stage.rename(directory)
         self.on_event("create", directory.name, labels)
@@ -363,7 +410,7 @@ class VolumeStore:
 
     def _populate(self, name: str, directory: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
         """Copies the image's directory into the volume. A marker file exists until the copy is complete."""
-        data = directory / _DATA
+        data = (directory / _DATA).resolve()
         marker = directory / _POPULATING
         if not _is_empty(data):
             return
@@ -372,21 +419,25 @@ class VolumeStore:
         except PathProblem as error:
             raise VolumeError(f"cannot populate volume {name} from {path} in the image: {error}") from error
         if durable and marker.exists():
-            files.sync_tree(directory)
+            files.sync_tree(data)
             remove_file(marker)  # If the marker reappeared after a power loss, the next task would wipe the volume.
         else:
             marker.unlink(missing_ok=True)
 
     def _read(self, name: str, directory: Path) -> Volume:
+        subvolume = self.pool.data_of(directory / _DATA)
+        path = os.path.realpath(subvolume) if subvolume else str(directory / _DATA)
+        is_missing = subvolume is not None and not os.path.isdir(path)  # noqa: PTH112 -- it never raises
+        volume = partial(Volume, name, path, is_subvolume=subvolume is not None, is_missing=is_missing)
         try:
             metadata = msgspec.json.decode((directory / _METADATA_FILE).read_bytes(), type=_Metadata)
-            return Volume(name, str(directory / _DATA), metadata.labels, metadata.created)
+            return volume(metadata.labels, metadata.created)
         except (OSError, UnicodeError, msgspec.DecodeError):
             if not directory.is_dir():
                 raise VolumeNotFound(f"no volume {name!r} on this node", "list volumes with orch volume ls") from None
         effect = "the volume keeps its data but has no labels until the next task mounts it"
         report_damage(directory / _METADATA_FILE, effect)
-        return Volume(name, str(directory / _DATA), {}, "", damage=f"{directory / _METADATA_FILE} is damaged; {effect}")
+        return volume({}, "", damage=f"{directory / _METADATA_FILE} is damaged; {effect}")
 
     def _directory(self, name: str) -> Path:
         if not VOLUME_NAME.match(name):
@@ -420,24 +471,6 @@ def _undo_interrupted_copy(directory: Path) -> None:
             files.remove_tree(child)
         sync_directory(directory / _DATA)
     remove_file(marker)
-
-
-def mounted_paths() -> list[bytes]:
-    """Returns the mount point of each of the node's mounts."""
-    paths = []
-    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
-        escaped = line.split(b" ")[4]  # The kernel writes white space and backslashes in octal.
-        paths.append(_OCTAL_ESCAPE.sub(lambda escape: bytes([int(escape[1], 8)]), escaped))
-    return paths
-
-
-def _refuse_mounts(directory: Path) -> None:
-    """Raises `VolumeInUse` if deleting a directory would also empty a file system that somebody has mounted in it."""
-    inside = os.fsencode(directory.parent.resolve() / directory.name) + b"/"
-    for point in mounted_paths():
-        if (point + b"/").startswith(inside):
-            where = point.decode(errors="replace")
-            raise VolumeInUse(f"a file system is mounted at {where}, and would lose its files", "unmount it first")
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

@@ -16,8 +16,9 @@ from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes import archive_helper
 from orch_agent.volumes.archive_helper import Pack, Proceed, Progress, Report, Unpack
+from orch_agent.volumes.errors import VolumeError, VolumeInUse
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
-from orch_agent.volumes.store import StagedData, Volume, VolumeError, VolumeInUse, VolumeStore
+from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_agent.volumes.unpacking import require_space
 from orch_images.tar.writer import END_OF_ARCHIVE
 from orch_proto import defaults
@@ -89,11 +90,12 @@ class VolumeTransfers:
                     await self._write(call.volume_write, client, inputs, call.client)
 
     async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: CallerFrames) -> None:
-        volume = await asyncio.to_thread(self._volumes.inspect, call.name)
-        identity = await asyncio.to_thread(_identity, volume)
+        await asyncio.to_thread(self._volumes.readable, call.name)  # which may mount the pool
+        identity = await asyncio.to_thread(self._volumes.identity, call.name)
+        volume = await asyncio.to_thread(self._volumes.readable, call.name)
 
         async def require_intact() -> None:
-            if await asyncio.to_thread(_identity, volume) != identity:
+            if await asyncio.to_thread(self._volumes.identity, call.name) != identity:
                 raise VolumeError("the volume was removed or replaced while it was read", "try again")
             # A move would lose what a task writes from now on. An export may run while tasks do.
             users = self._users(call.name) if call.exact else ()
@@ -130,15 +132,22 @@ class VolumeTransfers:
 
     async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: CallerFrames, share: str) -> None:
         is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
-        staged = await asyncio.to_thread(self._volumes.stage, call.name)
+        staged = await asyncio.to_thread(
+            self._volumes.stage, call.name, as_subvolume=call.as_subvolume, from_snapshot=call.snapshot_id
+        )
         write = _Write(StagedData(call.name, staged, call.labels, call.replace, call.keep_as), call.group_id)
         self._writes[staged] = write
         try:
-            await asyncio.to_thread(require_space, staged, call.needed_bytes)
+            await asyncio.to_thread(self._require_room, call, staged)
             ready = calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty))
-            if call.HasField("backup"):
+            if call.snapshot_id:
                 await client.send(ready)
-                await self._restore(call, staged, client, inputs)
+                await inputs.next("end_of_data")
+                await client.send(calls.RelayOutput(volume=calls.VolumeReport()))
+                await inputs.next("proceed")
+            elif call.HasField("backup"):
+                await client.send(ready)
+                await self._restore(call, await asyncio.to_thread(staged.resolve), client, inputs)
             else:
                 async with _start(Unpack, staged, exact=call.exact) as helper, first_error_group() as group:
                     await client.send(ready)  # only now, because a move then stops the volume's users
@@ -152,6 +161,14 @@ class VolumeTransfers:
             discard = asyncio.create_task(run_for_client(share, lambda: self._volumes.discard(staged)))
             self._discards.add(discard)
             discard.add_done_callback(self._discards.discard)
+
+    def _require_room(self, call: calls.VolumeWriteCall, staged: Path) -> None:
+        if call.snapshot_id:
+            return  # it shares its blocks with the snapshot
+        if call.as_subvolume:
+            self._volumes.pool.require_room(call.needed_bytes)
+        else:
+            require_space(staged, call.needed_bytes)
 
     async def _commit(self, first: _Write, group_size: int) -> None:
         """Replaces a volume, and the others of its group. The leader proceeds only once all of them are staged."""
@@ -204,11 +221,3 @@ async def _outcome(report: Awaitable[calls.VolumeReport]) -> calls.VolumeReport 
         return await report
     except RelayFailed as error:
         return error
-
-
-def _identity(volume: Volume) -> int:
-    """Returns a number that changes when a volume is removed or replaced."""
-    try:
-        return Path(volume.path).stat().st_ino
-    except FileNotFoundError:
-        return 0

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
+from orch_agent.volumes.errors import NoSpace, VolumeError
 from orch_agent.volumes.reading import is_device, keeps_xattr
-from orch_agent.volumes.store import VolumeError
 from orch_images import files
 from orch_images.digests import ByteSource
 from orch_images.errors import ArchiveRefused, DiskFull
@@ -54,10 +54,6 @@ _NODE_TYPES: Final = {
     TarEntryKind.BLOCK_DEVICE: stat.S_IFBLK,
 }
 _Parts = tuple[str, ...]
-
-
-class NoSpace(VolumeError):  # noqa: N818
-    """Raised when the data would not leave the node its reserve of disk space."""
 
 
 def require_space(directory: Path | int, needed_bytes: int) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from orch_model.compatibility import STANDBYS_PROTOCOL_VERSION
+from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
 
 
@@ -18,3 +20,10 @@ def is_protected(spec: VolumeSpec) -> bool:
 def has_policy(spec: VolumeSpec) -> bool:
     """Returns whether the spec has any of the policies."""
     return is_protected(spec) or is_on_btrfs(spec)
+
+
+def pool_problem(node: Node) -> str:
+    """Returns why a node cannot put volumes on btrfs and what to do about it, or an empty string."""
+    if node.description.engine.protocol_version < STANDBYS_PROTOCOL_VERSION:
+        return "its version of orch is too old for volumes on btrfs; upgrade it with orch node upgrade"
+    return node.description.btrfs_problem

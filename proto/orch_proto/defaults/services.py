@@ -42,6 +42,18 @@ BACKUP_MAX_PAUSE_MS: Final = _group.add(
 SNAPSHOT_TURN_MS: Final = _group.add(
     "wait of a snapshot for a task's start, stop or copy", 120_000, "ms", "limit", "the backup is tried again later"
 )
+SNAPSHOT_MAX_PAUSE_MS: Final = _group.add(
+    "pause of a volume's tasks for a standby", 5_000, "ms", "limit", "four busy writers needed at most 1.3 s"
+)
+POOL_HEADROOM_BYTES: Final = _group.add(
+    "free space of a pool file", 2048 * MIB, "bytes", "default", "it grows before a writer at full speed fills that"
+)
+POOL_FREE_PERCENT: Final = _group.add(
+    "free share of a large pool file", 25, "%", "default", "btrfs needs room to rewrite what snapshots hold"
+)
+POOL_HOST_RESERVE_BYTES: Final = _group.add(
+    "space that a pool file leaves its host", 2048 * MIB, "bytes", "limit", "or 5 per cent of a small disk"
+)
 REMOVED_CONTAINERS: Final = _group.add(
     "removed containers on record for a node", 100, "count", "limit", "each removal rewrites the record"
 )

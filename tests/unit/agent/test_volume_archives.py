@@ -20,8 +20,9 @@ import pytest
 
 from orch_agent.helper_process import start_helper
 from orch_agent.volumes import archive_helper, reading, unpacking
-from orch_agent.volumes.store import StagedData, VolumeError, VolumeInUse, VolumeStore
-from orch_agent.volumes.unpacking import NoSpace, unpack
+from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeInUse
+from orch_agent.volumes.store import StagedData, VolumeStore
+from orch_agent.volumes.unpacking import unpack
 from orch_images.errors import ImageError
 
 NO_ID = 2**32 - 1
@@ -292,7 +293,8 @@ def test_a_commit_replaces_a_volume_only_if_it_may(tmp_path: Path) -> None:
 
 _WITH_A_MOUNT = """
 import pathlib, subprocess, sys, pytest
-from orch_agent.volumes.store import StagedData, VolumeInUse, VolumeStore
+from orch_agent.volumes.errors import VolumeInUse
+from orch_agent.volumes.store import StagedData, VolumeStore
 store = VolumeStore(root := pathlib.Path(sys.argv[1]))
 store.ensure("db")
 store.ensure("d")

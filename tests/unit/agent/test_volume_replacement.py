@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from orch_agent.volumes.store import StagedData, VolumeError, VolumeInUse, VolumeStore
+from orch_agent.volumes.errors import VolumeError, VolumeInUse
+from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_images import files
 
 BEFORE = {"data": "old", "wal": "old"}

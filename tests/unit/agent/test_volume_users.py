@@ -7,7 +7,8 @@ import pytest
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.mounts import build_mounts, mounts_volume
-from orch_agent.volumes.store import VolumeInUse, VolumeStore
+from orch_agent.volumes.errors import VolumeInUse
+from orch_agent.volumes.store import VolumeStore
 from orch_model.templates.placeholders import NodeFacts
 from orch_model.volumes.anonymous import anonymous_name
 from orch_proto.objects_pb2 import Task

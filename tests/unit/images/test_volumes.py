@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from orch_agent.volumes.store import InvalidVolumeName, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.errors import InvalidVolumeName, VolumeError, VolumeInUse, VolumeNotFound
+from orch_agent.volumes.store import VolumeStore
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes keep owners: needs root")
 

@@ -14,7 +14,7 @@ from typing import Final
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.freeze_gate import FreezeGate
-from orch_agent.volumes.store import VolumeError
+from orch_agent.volumes.errors import VolumeError
 from orch_agent.worker.worker import Worker
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
@@ -18,8 +18,8 @@ from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes.archive_helper import Proceed
-from orch_agent.volumes.store import VolumeError, VolumeStore
-from orch_agent.volumes.unpacking import NoSpace
+from orch_agent.volumes.errors import NoSpace, VolumeError
+from orch_agent.volumes.store import VolumeStore
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer
 
@@ -81,8 +81,8 @@ class RsyncSnapshotter:
             raise VolumeError(f"cannot copy the volume: {error}", "check the node's disk") from error
 
     async def _copy(self, copies: Mapping[str, Path], max_pause_ms: int, progress: _Progress) -> VolumeSnapshot:
+        identities = await asyncio.to_thread(self._identities, copies)
         group = await asyncio.to_thread(self._directories, copies)
-        identities = await asyncio.to_thread(_identities, group)
         request = CopyVolumes(group, max_pause_ms)
         name = "the process that copies the volume"
         async with start_helper(rsync_helper.__name__, request, name=name, kill_wait_s=_EXIT_TIMEOUT_S) as helper:
@@ -95,7 +95,7 @@ class RsyncSnapshotter:
 
             await progress.follow(helper)
             pause = await self._freezer.run_frozen(list(copies), last_pass, max_pause_ms)
-            if await asyncio.to_thread(_identities, group) != identities:
+            if await asyncio.to_thread(self._identities, copies) != identities:
                 raise VolumeError("the volume was replaced while it was read", "try again")
             helper.send(Proceed())
             sizes: Sizes = await helper.receive(Sizes)
@@ -103,9 +103,12 @@ class RsyncSnapshotter:
 
     def _directories(self, copies: Mapping[str, Path]) -> tuple[Directories, ...]:
         return tuple(
-            Directories(volume, os.path.realpath(self._store.inspect(volume).path), os.path.realpath(copy))
+            Directories(volume, os.path.realpath(self._store.readable(volume).path), os.path.realpath(copy))
             for volume, copy in copies.items()
         )
+
+    def _identities(self, volumes: Iterable[str]) -> list[tuple[str, int]]:
+        return [self._store.identity(volume) for volume in volumes]
 
     def _require_populated(self, group: Sequence[Directories]) -> None:
         for each in group:
@@ -114,7 +117,3 @@ class RsyncSnapshotter:
 
     async def _discard(self, copy: Path) -> None:
         await asyncio.shield(run_for_client("snapshots", lambda: self._store.discard(copy)))
-
-
-def _identities(group: Sequence[Directories]) -> list[int]:
-    return [Path(each.source).stat().st_ino for each in group]

@@ -24,8 +24,8 @@ from orch_agent.backups.snapshots.changes import Baseline, TreeSize, apparent_by
 from orch_agent.charging import limit_memory
 from orch_agent.host_files import PROGRAM_FILES
 from orch_agent.volumes.archive_helper import Proceed
-from orch_agent.volumes.store import VolumeError
-from orch_agent.volumes.unpacking import NoSpace, require_space
+from orch_agent.volumes.errors import NoSpace, VolumeError
+from orch_agent.volumes.unpacking import require_space
 from orch_kernel import KernelError, mounts, private_root, process
 from orch_proto import defaults
 from orch_runtime.capabilities import capability_mask

@@ -10,8 +10,9 @@ from pathlib import Path
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.binds import BindSource, bind_mount
 from orch_agent.task.setup.files import BindFile
+from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeError, VolumeStore
+from orch_agent.volumes.store import VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root

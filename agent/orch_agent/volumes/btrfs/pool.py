@@ -1,0 +1,394 @@
+"""The node's pool: a directory on btrfs that holds subvolumes and their snapshots.
+
+It is ``.pool`` among the volumes. That is a link into the file system that the operator has named, the mount point of
+``.pool.img``, or a plain directory if the volumes are on btrfs anyway. It contains:
+
+- ``volumes/NAME.RANDOM``: the data of a volume, whose ``_data`` links to it
+- ``snapshots/VOLUME/ID``: a read-only snapshot
+- ``staging/RANDOM``: unfinished work, which the next start removes
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import secrets
+import shutil
+import threading
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from orch_agent.volumes.btrfs import subvolumes
+from orch_agent.volumes.btrfs.pool_file import PoolFile
+from orch_agent.volumes.btrfs.requirements import require_btrfs
+from orch_agent.volumes.errors import InvalidVolumeName, NoSpace, VolumeError
+from orch_images import files
+from orch_model.volumes.drivers import VOLUME_NAME
+from orch_proto import defaults
+from orch_support import loggers, loop_devices
+from orch_support.state_files import sync_directory
+
+log = loggers.get("volumes")
+POOL: Final = ".pool"
+POOL_FILE: Final = ".pool.img"
+_VOLUMES: Final = "volumes"
+_SNAPSHOTS: Final = "snapshots"
+_STAGING: Final = "staging"
+_SNAPSHOT_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}")
+_FREE_SPACE: Final = "free some space there (orch system df), or choose another node"
+
+
+@dataclass(frozen=True, slots=True)
+class PoolOptions:
+    """The operator's choices."""
+
+    #: A directory on btrfs, in which a new pool is created.
+    directory: Path | None = None
+    #: A pool file grows when it has less free space.
+    headroom_bytes: int = defaults.POOL_HEADROOM_BYTES
+
+
+class Pool:
+    """The pool of the volumes in `volumes_dir`. It is created on first use. All methods block, and are thread-safe."""
+
+    def __init__(self, volumes_dir: Path, options: PoolOptions) -> None:
+        self.path = volumes_dir / POOL
+        #: Called from any thread when the pool has been created.
+        self.on_created: Callable[[], None] = lambda: None
+        #: Why the pool file could not grow at the last attempt. Empty if it could, or need not.
+        self.growth_problem = ""
+        self._options = options
+        self._file = PoolFile(volumes_dir / POOL_FILE, self.path)
+        self._lock = threading.RLock()
+        self._is_released = False
+        #: Why the pool could not be mounted at the last attempt.
+        self._mount_problem = ""
+
+    # ---- the file system ---------------------------------------------------------------------------
+
+    def exists(self) -> bool:
+        """Returns whether the node has a pool, mounted or not."""
+        return self.is_file() or self.path.is_symlink() or (self.path / _VOLUMES).is_dir()
+
+    def is_file(self) -> bool:
+        """Returns whether the pool is a file on a loop device."""
+        return self._file.path.exists()
+
+    def is_mounted(self) -> bool:
+        """Returns whether the pool's content is there."""
+        return os.path.isdir(self.path / _VOLUMES) and subvolumes.is_btrfs(self.path)  # noqa: PTH112 -- never raises
+
+    def problem(self) -> str:
+        """Returns why the node cannot put a volume on btrfs and what to do about it, or an empty string."""
+        try:
+            self._require_usable()
+        except VolumeError as error:
+            return str(error)
+        return ""
+
+    def mount(self) -> bool:
+        """Mounts the pool if there is one, and returns whether its content is there."""
+        if self.is_mounted() or not self.exists():
+            return self.is_mounted()
+        with self._lock:
+            try:
+                if self.is_file() and not self._is_released:
+                    self._mount_file()
+                elif self.path.is_symlink():
+                    self._follow_directory()
+            except OSError as error:
+                if str(error) != self._mount_problem:
+                    log.warning("pool.mount_failed", path=str(self._file.path), why=str(error))
+                self._mount_problem = str(error)
+        return self.is_mounted()
+
+    def prepare(self) -> None:
+        """Creates and mounts the pool if necessary.
+
+        Raises:
+            VolumeError: the node cannot have one, or it is not mounted.
+        """
+        with self._lock:
+            self.mount()
+            try:
+                self._require_usable()
+                if not self.exists():
+                    self._create()
+            except VolumeError as error:
+                raise VolumeError(f"the node cannot use btrfs: {error.reason}", error.advice) from error
+            except OSError as error:
+                if error.errno == errno.ENOSPC:
+                    raise NoSpace("the node's disk has no room for a btrfs pool", _FREE_SPACE) from error
+                raise VolumeError(f"cannot create the node's btrfs pool: {error}", "see dmesg there") from error
+            finally:
+                self.on_created()
+
+    def tidy(self) -> None:
+        """Removes unfinished work, and then the pool itself if it is empty. Nothing else may be using it."""
+        if not self.is_mounted():
+            return
+        try:
+            for leftover in list((self.path / _STAGING).iterdir()):
+                subvolumes.remove(leftover)
+            if self._is_empty():
+                self._remove()
+        except OSError as error:
+            log.warning("volumes.leftover_kept", path=str(self.path), reason=error)
+
+    def release(self) -> None:
+        """Unmounts a pool file for good, and removes its device. The data stays. Raises OSError."""
+        with self._lock:
+            self.tidy()
+            self._is_released = True
+            if self.is_file():
+                self._file.unmount()
+
+    def _require_usable(self) -> None:
+        directory = self._options.directory
+        is_new = not self.exists()
+        require_btrfs(needs_file=is_new and directory is None and not subvolumes.is_btrfs(self.path.parent))
+        if is_new and directory is not None and not subvolumes.is_btrfs(directory):
+            raise VolumeError(f"its --btrfs-dir {directory} is not a directory on btrfs", "mount that file system")
+        if is_new or self.is_mounted():
+            return
+        if self.is_file():
+            why = f"its pool {self._file.path} is not mounted ({self._mount_problem or 'it was unmounted'})"
+            raise VolumeError(why, "see dmesg there; orchd keeps trying")
+        advice = f"mount that file system, or remove {self.path} if it is lost for good"
+        raise VolumeError(f"its pool {os.path.realpath(self.path)} is missing", advice)
+
+    def _create(self) -> None:
+        with suppress(FileNotFoundError):
+            self.path.rmdir()  # the mount point of a pool file that is gone
+        if self._options.directory is not None:
+            # A node that is set up anew must leave the pool of its predecessor alone.
+            directory = self._options.directory / f"orch-{secrets.token_hex(4)}"
+            _lay_out(directory)
+            self.path.symlink_to(directory)
+        elif subvolumes.is_btrfs(self.path.parent):
+            _lay_out(self.path)
+        else:
+            self._file.create(self._options.headroom_bytes * 3 // 2)
+            self._mount_file()
+        sync_directory(self.path.parent)
+        log.info("pool.created", path=os.path.realpath(self.path))
+
+    def _mount_file(self) -> None:
+        if not self._file.is_mounted():
+            self._file.mount()
+        if not (self.path / _VOLUMES).is_dir():
+            _lay_out(self.path)
+        self._mount_problem = ""
+
+    def _follow_directory(self) -> None:
+        """Finds the pool again after the operator has mounted its file system somewhere else."""
+        if self._options.directory is None:
+            return
+        moved = self._options.directory / self.path.readlink().name
+        if (moved / _VOLUMES).is_dir() and moved != self.path.readlink():
+            link = self.path.with_suffix(".new")
+            link.unlink(missing_ok=True)
+            link.symlink_to(moved)
+            link.rename(self.path)
+            sync_directory(self.path.parent)
+
+    def _is_empty(self) -> bool:
+        for entry in self.path.iterdir():
+            if entry.name not in (_VOLUMES, _SNAPSHOTS, _STAGING) or any(entry.iterdir()):
+                return False
+        return True
+
+    def _remove(self) -> None:
+        if self.is_file():
+            self._file.unmount()
+            self._file.path.unlink()
+            self.path.rmdir()
+        else:
+            directory = self.path.resolve()
+            if self.path.is_symlink():
+                self.path.unlink()
+            shutil.rmtree(directory)
+        loop_devices.remove_unused()
+        log.info("pool.removed")
+
+    # ---- space -------------------------------------------------------------------------------------
+
+    def free_bytes(self) -> int:
+        """Returns how much can be written before the pool has to grow. Raises OSError."""
+        return subvolumes.free_bytes(self.path)
+
+    def reserve_bytes(self) -> int:
+        """Returns the free space that only tasks may use. Raises OSError."""
+        return min(self._options.headroom_bytes // 2, shutil.disk_usage(self.path).total // 10)
+
+    def grow(self, needed_bytes: int = 0) -> None:
+        """Enlarges a pool file that would be left with too little free space, as far as the host allows."""
+        if not self.is_file():
+            return
+        with self._lock:
+            if not self.is_mounted():
+                return
+            try:
+                left_bytes = self.free_bytes() - needed_bytes
+                used_bytes = shutil.disk_usage(self.path).total - left_bytes
+                share = defaults.POOL_FREE_PERCENT / (100 - defaults.POOL_FREE_PERCENT)
+                wanted_bytes = max(self._options.headroom_bytes, int(used_bytes * share))
+                if left_bytes < wanted_bytes:
+                    self._file.grow(wanted_bytes - left_bytes + self._options.headroom_bytes // 2)
+                    log.info("pool.grown", size_bytes=self._file.path.stat().st_size)
+            except OSError as error:
+                if not self.growth_problem:
+                    log.warning("pool.growth_failed", why=str(error))
+                self.growth_problem = str(error)
+            else:
+                self.growth_problem = ""
+
+    def require_room(self, needed_bytes: int) -> None:
+        """Creates or enlarges the pool, so that it can take this much more.
+
+        Raises:
+            NoSpace: that would leave too little for the tasks.
+            VolumeError: the node cannot have a pool.
+        """
+        self.prepare()
+        spare_bytes = self._file.spare_bytes() if self.is_file() else 0
+        # A pool file never shrinks, so it must not grow for something that cannot fit.
+        if needed_bytes <= self.free_bytes() + spare_bytes:
+            self.grow(needed_bytes)
+            spare_bytes = 0
+        free_bytes = self.free_bytes()
+        if free_bytes - needed_bytes < self.reserve_bytes():
+            needed = f"{needed_bytes >> 20} MiB and a reserve" if needed_bytes else "the data"
+            why = (
+                f"its btrfs pool has room for {(free_bytes + spare_bytes) >> 20} MiB, which is not enough for {needed}"
+            )
+            raise NoSpace(why, _FREE_SPACE)
+
+    # ---- the data of volumes -----------------------------------------------------------------------
+
+    def create_data(self, link: Path, volume: str, from_snapshot: str = "") -> None:
+        """Creates a subvolume, empty or from a snapshot of `volume`, and a link to it in a volume's directory.
+
+        The link is on disk first and goes last, so a crash leaves no subvolume that nothing refers to.
+
+        Raises:
+            VolumeError: the node cannot have a pool, or lacks the snapshot.
+        """
+        if from_snapshot and not (self.mount() and self.snapshot_path(volume, from_snapshot).is_dir()):
+            why = self.problem() or "check the node's disk"
+            raise VolumeError(f"the node does not have snapshot {from_snapshot} of volume {volume}", why)
+        if not from_snapshot:
+            self.prepare()
+        name = f"{volume[:200]}.{secrets.token_hex(6)}"
+        data = self.path / _VOLUMES / name
+        link.symlink_to(Path("..", POOL, _VOLUMES, name))
+        sync_directory(link.parent)
+        sync_directory(link.parent.parent)
+        if from_snapshot:
+            subvolumes.snapshot(self.snapshot_path(volume, from_snapshot), data, read_only=False)
+        else:
+            subvolumes.create(data)
+            data.chmod(0o755)
+            files.sync_tree(data)
+
+    def data_of(self, link: Path) -> Path | None:
+        """Returns the subvolume that `create_data` has made for a link, or None if the path is something else."""
+        try:
+            target = link.readlink()
+        except OSError:
+            return None
+        return self.path / _VOLUMES / target.name if target.parent == Path("..", POOL, _VOLUMES) else None
+
+    def remove_data(self, link: Path) -> None:
+        """Deletes the subvolume of a link, if it has one.
+
+        Raises:
+            VolumeError: the pool is not mounted. The link must stay for a later attempt.
+        """
+        data = self.data_of(link)
+        if data is None or not self.exists():
+            return
+        if not self.mount():
+            raise VolumeError("the node's btrfs pool is not mounted", self.problem())
+        subvolumes.remove(data)
+        files.sync_tree(self.path)
+
+    # ---- snapshots ---------------------------------------------------------------------------------
+
+    def snapshot_path(self, volume: str, snapshot_id: str) -> Path:
+        """Returns the path of a snapshot, whether or not it exists."""
+        if not _SNAPSHOT_ID.fullmatch(snapshot_id):
+            raise VolumeError(f"{snapshot_id[:100]!r} is not a valid ID of a snapshot")
+        return self._snapshots_of(volume) / snapshot_id
+
+    def snapshots(self, volume: str) -> list[str]:
+        """Returns the sorted IDs of a volume's snapshots."""
+        return _names(self._snapshots_of(volume))
+
+    def volumes_with_snapshots(self) -> list[str]:
+        """Returns the sorted names of the volumes that have a snapshot here."""
+        return [volume for volume in _names(self.path / _SNAPSHOTS) if self.snapshots(volume)]
+
+    def add_snapshot(self, source: Path, volume: str, snapshot_id: str) -> None:
+        """Keeps a read-only snapshot of a subvolume, on disk. Raises OSError.
+
+        That is also the way out of `incoming`, because a read-only subvolume cannot move to another directory.
+        The snapshot of a received subvolume counts as received, too.
+        """
+        path = self.snapshot_path(volume, snapshot_id)
+        try:
+            path.parent.mkdir(exist_ok=True)
+            subvolumes.snapshot(source, path, read_only=True)
+        except FileNotFoundError:  # `delete_snapshots` has just removed the empty directory
+            path.parent.mkdir(exist_ok=True)
+            subvolumes.snapshot(source, path, read_only=True)
+
+    def delete_snapshots(self, volume: str, keep: Collection[str] = ()) -> None:
+        """Deletes a volume's snapshots but those in `keep`, and those that are being sent. Raises OSError."""
+        for snapshot_id in set(self.snapshots(volume)).difference(keep):
+            with suppress(PermissionError, FileNotFoundError):
+                subvolumes.remove(self.snapshot_path(volume, snapshot_id))
+        with suppress(OSError):  # some are left
+            self._snapshots_of(volume).rmdir()
+
+    @contextmanager
+    def incoming(self) -> Iterator[Path]:
+        """Yields an empty directory in the pool, and then removes it with all subvolumes in it.
+
+        Raises:
+            VolumeError: the node cannot have a pool.
+        """
+        self.prepare()
+        directory = self.path.resolve() / _STAGING / secrets.token_hex(8)
+        directory.mkdir(mode=0o700)
+        try:
+            yield directory
+        finally:
+            try:
+                subvolumes.remove(directory)
+            except (OSError, RecursionError) as error:
+                log.warning("volumes.leftover_kept", path=str(directory), reason=error)
+
+    def _snapshots_of(self, volume: str) -> Path:
+        if not VOLUME_NAME.match(volume):
+            raise InvalidVolumeName(f"{volume[:100]!r} is not a valid volume name")
+        return self.path.resolve() / _SNAPSHOTS / volume
+
+
+def _lay_out(directory: Path) -> None:
+    directory.mkdir(exist_ok=True)
+    directory.chmod(0o700)  # tasks can leave setuid programs and device nodes here
+    for name in (_STAGING, _SNAPSHOTS, _VOLUMES):
+        (directory / name).mkdir(exist_ok=True)
+    files.sync_tree(directory)
+
+
+def _names(directory: Path) -> list[str]:
+    try:
+        return sorted(entry.name for entry in directory.iterdir())
+    except FileNotFoundError:
+        return []

@@ -1,0 +1,143 @@
+"""The ioctls of btrfs, from include/uapi/linux/btrfs.h. No program has to start while tasks are frozen.
+
+All functions block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from orch_kernel import KernelError, mounts
+
+_MAGIC: Final = 0x9123683E
+#: The inode number of every subvolume's top directory.
+_TOP_INODE: Final = 256
+
+_RESIZE: Final = 0x50009403
+_SUBVOL_CREATE: Final = 0x5000940E
+_TREE_SEARCH: Final = 0xD0009411
+_INO_LOOKUP: Final = 0xD0009412
+_SNAP_CREATE_V2: Final = 0x50009417
+_FS_INFO: Final = 0x8400941F
+_SNAP_DESTROY_V2: Final = 0x5000943F
+
+_VOLUME_ARGUMENTS: Final = struct.Struct("=q4088s")  # descriptor, name
+_VOLUME_ARGUMENTS_V2: Final = struct.Struct("=q8xQ32x4040s")  # descriptor, flags, name or ID
+_READ_ONLY: Final = 1 << 1
+_BY_ID: Final = 1 << 4
+
+#: The tree; the ranges of objects, offsets, transactions and types; the number of items.
+_SEARCH_KEY: Final = struct.Struct("=QQQQQQQIII36x")
+_SEARCH_HEADER: Final = struct.Struct("=16xQ4xI")  # offset, length
+_ROOT_TREE: Final = 1
+_ROOT_REF: Final = 156
+_ROOT_REF_NAME_OFFSET: Final = 18
+_ANY: Final = 2**64 - 1
+
+
+def is_btrfs(path: Path) -> bool:
+    """Returns whether a path exists and is on btrfs."""
+    try:
+        return mounts.filesystem_magic(str(path)) & 0xFFFFFFFF == _MAGIC
+    except KernelError:
+        return False
+
+
+def create(path: Path) -> None:
+    """Creates an empty subvolume."""
+    with _opened(path.parent) as parent:
+        fcntl.ioctl(parent, _SUBVOL_CREATE, bytearray(_VOLUME_ARGUMENTS.pack(0, os.fsencode(path.name))))
+
+
+def snapshot(source: Path, path: Path, *, read_only: bool) -> None:
+    """Creates a snapshot of a subvolume. It is on disk when this returns."""
+    with _opened(source) as original, _opened(path.parent) as parent:
+        arguments = _VOLUME_ARGUMENTS_V2.pack(original, _READ_ONLY if read_only else 0, os.fsencode(path.name))
+        fcntl.ioctl(parent, _SNAP_CREATE_V2, bytearray(arguments))
+
+
+def nested_name(path: Path) -> str:
+    """Returns the name of a subvolume inside a subvolume, or an empty string."""
+    with _opened(path) as subvolume:
+        child = _first_child(subvolume, _id_of(subvolume))
+    return child[1] if child else ""
+
+
+def remove(path: Path) -> None:
+    """Removes whatever is at a path on btrfs, with all subvolumes in it. The kernel frees their space later."""
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+    elif path.stat().st_ino == _TOP_INODE:
+        _delete(path)
+    else:
+        for child in list(path.iterdir()):
+            remove(child)
+        path.rmdir()
+
+
+def free_bytes(path: Path) -> int:
+    """Returns how much more can be written. df(1) overlooks data that is still in memory, which can be gigabytes."""
+    info = bytearray(1024)
+    with _opened(path) as directory:
+        fcntl.ioctl(directory, _FS_INFO, info)
+        data = Path("/sys/fs/btrfs", str(uuid.UUID(bytes=bytes(info[16:32]))), "allocation/data")
+        taken = 0
+        with suppress(FileNotFoundError):  # a container may have no sysfs
+            taken = sum(int((data / name).read_bytes()) for name in ("bytes_may_use", "bytes_reserved", "bytes_pinned"))
+        found = os.statvfs(directory)
+    return max(found.f_bavail * found.f_frsize - taken, 0)
+
+
+def fill_device(path: Path) -> None:
+    """Enlarges a mounted file system to the size of its device."""
+    with _opened(path) as directory:
+        fcntl.ioctl(directory, _RESIZE, bytearray(_VOLUME_ARGUMENTS.pack(0, b"max")))
+
+
+def _delete(path: Path) -> None:
+    """Deletes a subvolume. A task may have created others in it, which go first."""
+    with _opened(path) as subvolume:
+        waiting = [_id_of(subvolume)]
+    with _opened(path.parent) as parent:
+        while waiting:
+            if child := _first_child(parent, waiting[-1]):
+                waiting.append(child[0])
+            else:
+                arguments = _VOLUME_ARGUMENTS_V2.pack(0, _BY_ID, struct.pack("=Q", waiting.pop()))
+                fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
+
+
+def _id_of(subvolume: int) -> int:
+    arguments = bytearray(struct.pack("=QQ4080x", 0, _TOP_INODE))
+    fcntl.ioctl(subvolume, _INO_LOOKUP, arguments)
+    return int(struct.unpack_from("=Q", arguments)[0])
+
+
+def _first_child(file_system: int, subvolume_id: int) -> tuple[int, str] | None:
+    """Returns the ID and the name of a subvolume directly inside another. It reads no directory."""
+    arguments = bytearray(4096)
+    _SEARCH_KEY.pack_into(
+        arguments, 0, _ROOT_TREE, subvolume_id, subvolume_id, 0, _ANY, 0, _ANY, _ROOT_REF, _ROOT_REF, 1
+    )
+    fcntl.ioctl(file_system, _TREE_SEARCH, arguments)
+    if not _SEARCH_KEY.unpack_from(arguments)[-1]:
+        return None
+    child_id, length = _SEARCH_HEADER.unpack_from(arguments, _SEARCH_KEY.size)
+    item = arguments[_SEARCH_KEY.size + _SEARCH_HEADER.size :][:length]
+    return child_id, item[_ROOT_REF_NAME_OFFSET:].decode(errors="replace")
+
+
+@contextmanager
+def _opened(directory: Path) -> Iterator[int]:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
