@@ -74,6 +74,8 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
     cluster.ClearField("page_sessions")  # some may have been ended since
     for item in items:
+        if isinstance(item, VolumeCopy):
+            item.is_leased = False  # the original cluster may still renew the lease, or have lifted the fence
         if isinstance(item, VolumeCopy) and item.state == SUPERSEDED:
             item.state = diverged_state(cluster)  # the volume may have moved back since
     state = _state_of(items)

@@ -331,6 +331,7 @@ class AgentMessage(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
     REQUESTS_HELD_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def open(self) -> Global___SessionOpen: ...
     @_builtins.property
@@ -347,6 +348,8 @@ class AgentMessage(_message.Message):
     def applied(self) -> Global___Applied: ...
     @_builtins.property
     def requests_held(self) -> Global___RequestsHeld: ...
+    @_builtins.property
+    def leases(self) -> Global___LeaseRequest: ...
     def __init__(
         self,
         *,
@@ -358,16 +361,51 @@ class AgentMessage(_message.Message):
         leaving: Global___Leaving | None = ...,
         applied: Global___Applied | None = ...,
         requests_held: Global___RequestsHeld | None = ...,
+        leases: Global___LeaseRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leases", b"leases", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leases", b"leases", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "requests_held"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "requests_held", "leases"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___AgentMessage: _TypeAlias = AgentMessage  # noqa: Y015
+
+@_typing.final
+class LeaseRequest(_message.Message):
+    """Sent by a node with marked volumes, or when it is prompted. It sends no other until it has applied the answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MARKED_FIELD_NUMBER: _builtins.int
+    FENCED_FIELD_NUMBER: _builtins.int
+    IS_RESTARTING_FIELD_NUMBER: _builtins.int
+    is_restarting: _builtins.bool
+    """The daemon is about to exit and leave its tasks running, so it wants no leases."""
+    @_builtins.property
+    def marked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes whose users the node fences."""
+
+    @_builtins.property
+    def fenced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of them whose running users all have their fence."""
+
+    def __init__(
+        self,
+        *,
+        marked: _abc.Iterable[_builtins.str] | None = ...,
+        fenced: _abc.Iterable[_builtins.str] | None = ...,
+        is_restarting: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fenced", b"fenced", "is_restarting", b"is_restarting", "marked", b"marked"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseRequest: _TypeAlias = LeaseRequest  # noqa: Y015
 
 @_typing.final
 class TrafficReport(_message.Message):
@@ -753,6 +791,7 @@ class ManagerMessage(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     TRAFFIC_DRAINED_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The sender's Raft term. An agent rejects terms lower than the highest that it has accepted."""
     @_builtins.property
@@ -773,6 +812,8 @@ class ManagerMessage(_message.Message):
     def end(self) -> Global___SessionEnd: ...
     @_builtins.property
     def traffic_drained(self) -> Global___TrafficDrained: ...
+    @_builtins.property
+    def leases(self) -> Global___LeaseAnswer: ...
     def __init__(
         self,
         *,
@@ -786,16 +827,61 @@ class ManagerMessage(_message.Message):
         node: _objects_pb2.Node | None = ...,
         end: Global___SessionEnd | None = ...,
         traffic_drained: Global___TrafficDrained | None = ...,
+        leases: Global___LeaseAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "traffic_drained", b"traffic_drained"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "leases", b"leases", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "traffic_drained", b"traffic_drained"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "term", b"term", "traffic_drained", b"traffic_drained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "leases", b"leases", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "term", b"term", "traffic_drained", b"traffic_drained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["opened", "heartbeat", "assignments", "status_ack", "call", "relay", "node", "end", "traffic_drained"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["opened", "heartbeat", "assignments", "status_ack", "call", "relay", "node", "end", "traffic_drained", "leases"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ManagerMessage: _TypeAlias = ManagerMessage  # noqa: Y015
+
+@_typing.final
+class LeaseAnswer(_message.Message):
+    """A marked volume that is in none of the lists keeps its fence, and its lease runs out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_PROMPT_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    RENEWED_FIELD_NUMBER: _builtins.int
+    LIFTED_FIELD_NUMBER: _builtins.int
+    REPLACED_FIELD_NUMBER: _builtins.int
+    is_prompt: _builtins.bool
+    """This answers no request, but asks for one."""
+    duration_ms: _builtins.int
+    """Counted from when the node sent the request."""
+    @_builtins.property
+    def renewed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The node marks those that are new to it."""
+
+    @_builtins.property
+    def lifted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The node lifts their fences, and removes their marks."""
+
+    @_builtins.property
+    def replaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The node's copies are out of use. It removes their marks once their users have stopped."""
+
+    def __init__(
+        self,
+        *,
+        is_prompt: _builtins.bool = ...,
+        duration_ms: _builtins.int = ...,
+        renewed: _abc.Iterable[_builtins.str] | None = ...,
+        lifted: _abc.Iterable[_builtins.str] | None = ...,
+        replaced: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms", "is_prompt", b"is_prompt", "lifted", b"lifted", "renewed", b"renewed", "replaced", b"replaced"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseAnswer: _TypeAlias = LeaseAnswer  # noqa: Y015
 
 @_typing.final
 class TrafficDrained(_message.Message):

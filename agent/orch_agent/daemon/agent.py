@@ -81,6 +81,7 @@ from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
+from orch_agent.volumes.leases import NodeLeases
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
@@ -198,6 +199,7 @@ class Agent:
             applied=self._network.applied,
             traffic=self._traffic,
             cpu=CpuMeter(self._runtime),
+            leases=self._leases,
         )
 
     def _open_stores(self) -> None:
@@ -333,6 +335,14 @@ class Agent:
             cdi=CdiSpecifications(() if self._options.is_rootless else self._options.cdi_dirs),
             host_gateway=self._membership.host,
         )
+        self._leases = NodeLeases(
+            self._options.state_dir / "volumes" / ".leased",
+            self._options.run_dir / "leases.json",
+            self._network_link,
+            users=lambda: self._worker.controllers.values(),  # noqa: PLW0108 -- the worker is created later
+            mounts=self._in_use.mounts,
+            adopted=lambda: self._worker.wait_until_adopted(),  # noqa: PLW0108
+        )
         return TaskContext(
             node_id=self._membership.node_id,
             runtime=self._runtime,
@@ -341,6 +351,7 @@ class Agent:
             records=self._records,
             finished_jobs=FinishedJobs(self._options.state_dir / "finished-jobs"),
             report=self._report,
+            leases=self._leases,
             open_layers=self._containers.open_layers,
         )
 
@@ -447,6 +458,7 @@ class Agent:
                 group.create_task(self._logs.run(lambda: self._worker.has_adopted_tasks))
                 group.create_task(self.local_view.events.history.run())
                 group.create_task(self._worker.sweep())
+                group.create_task(self._leases.run())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
                 group.create_task(self._worker.restart_while_offline())
         finally:
@@ -486,6 +498,8 @@ class Agent:
 
     async def announce_exit(self) -> None:
         """Tells the leader that the daemon exits but the tasks keep running, so that it waits for the next daemon."""
+        if self.session_connected:
+            await self._leases.hand_back()
         await self._session.close()
 
     def kept_container_names(self) -> list[str]:

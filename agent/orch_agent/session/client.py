@@ -23,6 +23,7 @@ from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.relay import RelayServer
 from orch_agent.session.timing import SessionTiming
+from orch_agent.volumes.leases import NodeLeases
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_proto import defaults, dispatcher_pb2_grpc
@@ -74,6 +75,7 @@ class SessionClient:
         applied: waits until the network reflects an assignment set that needs confirmation, and returns its ID.
         traffic: counts the requests to routes.
         cpu: measures the tasks that are autoscaled by CPU usage.
+        leases: has the leases of volumes renewed.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class SessionClient:
         applied: Callable[[], Awaitable[str]],
         traffic: TrafficCounter | None = None,
         cpu: CpuMeter | None = None,
+        leases: NodeLeases | None = None,
     ) -> None:
         self._node_id = node_id
         self._managers = managers
@@ -105,6 +108,7 @@ class SessionClient:
         self._applied = applied
         self._traffic = traffic
         self._cpu = cpu
+        self._leases = leases
         self._measured_task_ids: Sequence[str] = ()
         self._timing = SessionTiming()
         self._description_changed = asyncio.Event()
@@ -294,6 +298,8 @@ class SessionClient:
             group.create_task(self._send_applied(outgoing))
             group.create_task(self._send_leaving(outgoing))
             group.create_task(self._end_when_outdated())
+            if self._leases is not None:
+                group.create_task(self._leases.renew(lambda asked: outgoing.put(dispatcher.AgentMessage(leases=asked))))
             if self._traffic is not None:
                 group.create_task(_send_held(self._traffic, outgoing))
             while True:
@@ -314,6 +320,8 @@ class SessionClient:
                         self._worker.mark_drained(message.traffic_drained)
                     case "heartbeat":
                         self._handle_heartbeat_ack(message.heartbeat)
+                    case "leases" if self._leases is not None:
+                        self._leases.receive(message.leases)
                     case "call":
                         group.create_task(self._handle_call(message.call, outgoing))
                     case "relay":

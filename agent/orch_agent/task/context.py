@@ -14,6 +14,7 @@ from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
+from orch_agent.volumes.leases import NodeLeases
 from orch_proto import types_pb2 as types
 
 
@@ -28,6 +29,7 @@ class TaskContext:
     records: TaskRecords
     finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]
+    leases: NodeLeases | None = None
     open_layers: OpenLayers = field(default_factory=OpenLayers)
     freezes: FreezeGate = field(default_factory=FreezeGate)
     pods: PodLinks = field(default_factory=PodLinks)

@@ -142,6 +142,11 @@ class TaskController:
         return self._started and not self.is_cleaned_up
 
     @property
+    def has_network(self) -> bool:
+        """Whether the task is attached to its networks, or uses those of its partner."""
+        return (self.prepared is not None or self._started) and not self.is_finished
+
+    @property
     def uses_layer(self) -> bool:
         """Whether this run may write to the container's writable layer, or have it mounted."""
         return not self.is_cleaned_up and not self._is_waiting
@@ -346,6 +351,8 @@ class TaskController:
 
     async def _start_container(self) -> None:
         assert self.prepared is not None
+        if self._context.leases:
+            await self._context.leases.fence_before_start(self)
         if self._device_hooks:
             await self._device_hooks.before_start(self.prepared.node_hooks)
         self._pod.started()

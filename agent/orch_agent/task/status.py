@@ -83,6 +83,7 @@ class StatusTracker:
         self._summary = "started"
         self._summary_is_warning = False
         self._port_problem = ""
+        self._fence_notice = ""
         self.warnings = existing.warnings if existing is not None else ()
 
     def advance(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
@@ -112,7 +113,7 @@ class StatusTracker:
 
     def notice(self) -> str:
         """Returns the warnings about settings that this node could not apply."""
-        return "; ".join(filter(None, (*self.warnings, self._port_problem)))
+        return "; ".join(filter(None, (self._fence_notice, *self.warnings, self._port_problem)))
 
     def record_start(self, started: ContainerView) -> None:
         """Records the container that has just started, without reporting it."""
@@ -149,6 +150,17 @@ class StatusTracker:
             return
         self._port_problem = reason
         if self.status.state == types.TASK_STATE_RUNNING and not self.paused:
+            self.set_message(self._summary, self.notice(), is_warning=self._summary_is_warning)
+            self.report()
+
+    def record_fence(self, volume: str) -> None:
+        """Records the volume whose lease has ended, if any. Health checks treat that time like a freeze."""
+        notice = f"cannot answer: the lease of volume {volume} has ended, and only a leader renews it" if volume else ""
+        if notice == self._fence_notice:
+            return
+        self._count_freezes(bool(notice) - bool(self._fence_notice))
+        self._fence_notice = notice
+        if self.status.state in (types.TASK_STATE_STARTING, types.TASK_STATE_RUNNING) and not self.paused:
             self.set_message(self._summary, self.notice(), is_warning=self._summary_is_warning)
             self.report()
 

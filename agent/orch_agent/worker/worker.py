@@ -92,6 +92,10 @@ class Worker:
         """Whether all containers that predate this agent have been adopted by a controller."""
         return self._adopted.is_set()
 
+    async def wait_until_adopted(self) -> None:
+        """Waits for `has_adopted_tasks`."""
+        await self._adopted.wait()
+
     @property
     def knows_all_containers(self) -> bool:
         """Whether a container without a controller does not exist. A reboot erases the node's own records."""

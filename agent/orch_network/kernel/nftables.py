@@ -55,7 +55,7 @@ _SET_KEY_TYPE = 4
 _SET_TYPES_AND_LENGTHS = (_SET_KEY_TYPE, 5, 6, 7)
 _LIST_ELEMENTS = 3
 _LIST_ITEM = 1
-_ELEMENT_KEY, _ELEMENT_DATA = 1, 2
+_ELEMENT_KEY, _ELEMENT_DATA, _ELEMENT_TIMEOUT = 1, 2, 4
 _DATA_VALUE = 1
 _GENERATION_ID = 1
 # The attributes that define an object. The others in a dump, such as handles, are valid only in their namespace.
@@ -164,6 +164,16 @@ class NftBatch:
             head, middle = _element_frame(len(key), len(data))
             encoded.append(head + key + middle + data)
         self._elements(_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, table, name, encoded)
+
+    def add_expiring_elements(self, table: str, name: str, keys: Iterable[bytes], timeout_ms: int) -> None:
+        """Adds elements that do not exist yet to a set with timeouts. With a timeout of 0, they would never expire."""
+        timeout = attribute(_ELEMENT_TIMEOUT, timeout_ms.to_bytes(8, "big"))
+        encoded = [nested(_LIST_ITEM, _value(_ELEMENT_KEY, key), timeout) for key in keys]
+        self._elements(_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, table, name, encoded)
+
+    def flush_set(self, table: str, name: str) -> None:
+        """Deletes all elements of an existing set."""
+        self._add(_DELSETELEM, 0, text(_TABLE, table), text(_SET_NAME, name))
 
     def delete_elements(self, table: str, name: str, keys: Iterable[bytes]) -> None:
         """Deletes elements, all of which must exist."""

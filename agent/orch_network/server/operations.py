@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from orch_network import limits, protocol, validation
 from orch_network.addresses import parse_address
+from orch_network.datapath.fence import lift_fence, set_fence
 from orch_network.fields import Id, PortNumber, Text, UserId, Value, Version
 from orch_network.host.port_reservations import lacks_address
 from orch_network.protocol import ForwardingMode, Network, Peer, PublishedPort, RouteTarget, Service, Task
@@ -115,6 +116,20 @@ class _Detach(Operation, frozen=True):
 
     def perform(self, controller: NetworkController) -> None:
         controller.detach(self.task_id)
+
+
+class _Fence(Operation, frozen=True):
+    """Sets the end of a task's lease, on the clock `boot_time_ms`. None lifts the fence."""
+
+    task_id: Id
+    until_ms: Annotated[int, Meta(ge=0, lt=1 << 53)] | None
+
+    def perform(self, controller: NetworkController) -> None:
+        path = controller.paths.task(self.task_id)
+        if self.until_ms is None:
+            lift_fence(controller.namespaces, path)
+        else:
+            set_fence(controller.namespaces, path, self.until_ms)
 
 
 # ---- services --------------------------------------------------------------------------------------------------------
@@ -302,6 +317,7 @@ OPERATIONS: Final[Mapping[str, type[Operation]]] = {
     protocol.OP_ATTACH: _Attach,
     protocol.OP_REATTACH: _Reattach,
     protocol.OP_DETACH: _Detach,
+    protocol.OP_FENCE: _Fence,
     protocol.OP_SERVICES_KEEP: _ServicesKeep,
     protocol.OP_SERVICE_PATCH: _ServicePatch,
     protocol.OP_SERVICE_REMOVE: _ServiceRemove,

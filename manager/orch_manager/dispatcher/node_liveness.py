@@ -19,6 +19,7 @@ from orch_manager.dispatcher.node_status import must_withhold_shortages, write_d
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
+from orch_manager.standbys.leases import Leases
 from orch_manager.state import task_states
 from orch_manager.state.faults import Faults
 from orch_manager.state.traffic import TrafficTable
@@ -73,6 +74,7 @@ class SessionRegistry:
         self.budget = WriteBudget(store, clock)
         self.traffic = TrafficTable(store, clock)
         self.sessions: dict[str, AgentSession] = {}
+        self.leases = Leases(store, clock, self.sessions)
         self.distributor = Distributor(store, clock, self.sessions, partial(self.faults.tolerate, "dispatcher"))
         self.dropped_statuses: Counter[str] = Counter()
         self.is_leader = False
@@ -100,6 +102,7 @@ class SessionRegistry:
                 self.liveness.expect_restart(manager.id, now_s)
         self.arrivals = Arrivals((key for key in states if states[key] == NODE_STATE_READY), now_s)
         self._leadership_id = self.ids.new()
+        self.leases.start_term()
         self.is_leader = True
         try:
             with self.store.watch(Service, Node, Cluster) as watch:
@@ -109,6 +112,7 @@ class SessionRegistry:
                     group.create_task(self._mark_overdue(), name="dispatcher-liveness")
         finally:
             self.is_leader = False
+            self.leases.end_term()
             for session in list(self.sessions.values()):
                 self._end_unless_leader(session)
 
@@ -261,6 +265,7 @@ class SessionRegistry:
         self.distributor.session_started(session)
         self._end_unless_leader(session)
         self.on_attach(node_id)
+        self.leases.attached(node_id)
         _log.info("node.attached", node=node_id, hostname=description.hostname, session=session.session_id)
         return session
 
@@ -320,6 +325,7 @@ class SessionRegistry:
         """Handles an agent that is about to exit. With a reason, it has stopped all tasks and is down at once."""
         if reason == NODE_STOP_REASON_NONE:
             session.expects_restart = True
+            await self.leases.daemon_exits(session.node_id)
             return
         self.liveness.forget(session.node_id)
         problem = f"it {task_states.stop_phrase(reason, is_down=True)}"

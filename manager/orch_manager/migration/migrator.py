@@ -17,6 +17,7 @@ from orch_manager.engines import datastore_access, new_raft_id
 from orch_manager.errors import translate_errors
 from orch_manager.members.roles import should_be_manager
 from orch_manager.migration.participant import POLL_S, NoAnswer, Participant
+from orch_manager.standbys.leases import Leases
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_proto import control_pb2 as control
@@ -35,7 +36,8 @@ _STEP_TIMEOUT_S: Final = defaults.MIGRATION_STEP_TIMEOUT_MS / 1000
 class Migrator:
     """The handler of `Control.Migrate`. It may be cancelled at any point: the participants do the rest."""
 
-    def __init__(self, store: Store, participant: Participant) -> None:
+    def __init__(self, store: Store, participant: Participant, leases: Leases) -> None:
+        self._leases = leases
         self._store = store
         self._participant = participant
         self._lock = asyncio.Lock()
@@ -47,7 +49,7 @@ class Migrator:
             OutcomeUnknown: the switch may have happened, but not all managers have confirmed it.
             OrchError: the state has not moved.
         """
-        async with self._lock:
+        async with self._lock, self._leases.paused(_WHAT):
             target = MigrationTarget(spec=request.datastore, keep_compaction=request.keep_compaction)
             spec = self._participant.own_spec(target)
             if target.spec.ca_file:  # Other managers may lack the file.

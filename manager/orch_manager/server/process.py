@@ -246,7 +246,7 @@ class Manager:
             cluster=cluster,
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
             events=events,
-            migration=Migrator(self.store, self._migration),
+            migration=Migrator(self.store, self._migration, self.registry.leases),
             destinations=DestinationApi(self.store, self.notifier, self._ids),
             traffic=self.registry.traffic,
             issuer=self.issuer,

@@ -327,6 +327,7 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
         copy = copy_of(stored)
         copy.id, copy.node_id = _copy_id(copy.volume, new_node_id), new_node_id
         copy.ClearField("hold")
+        copy.is_leased = False  # until the new node has reported its fences
         transaction.delete(VolumeCopy, stored.id)
         transaction.create(copy)
 

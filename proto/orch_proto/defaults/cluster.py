@@ -349,3 +349,17 @@ BACKUP_COMMANDS: Final = _group.add(
 BACKUP_KEY_LENGTH: Final = _group.add(
     "characters that your own recovery key needs", 16, "count", "limit", "it protects the key of the root CA"
 )
+
+_group = SettingGroup("Automatic failover")
+LEASE_MS: Final = _group.add("lease of a volume", 60_000, "ms", "default", "outlasts an election and a slow reconnect")
+LEASE_MARGIN_MS: Final = _group.add(
+    "wait after a lease has ended", 15_000, "ms", "default", "covers unequal clocks, and packets on their way"
+)
+LEASE_RENEWALS: Final = _group.add("renewals during one lease", 12, "count", "default", "whatever the heartbeat is")
+LEASE_PAUSE_WAIT_MS: Final = _group.add(
+    "wait for fences to be lifted", 10_000, "ms", "limit", "before orchd restarts or the managers migrate"
+)
+FAILOVER_MANAGERS: Final = _group.add("managers that failover needs", 3, "count", "limit", "fewer cannot lose one")
+FAILOVER_LOSS_ALLOWANCE_MS: Final = _group.add(
+    "least difference of max_loss and standby", 120_000, "ms", "limit", "the lease, an election and a transfer"
+)

@@ -1,0 +1,287 @@
+"""The node's side of leases: it marks volumes, fences their users, and asks the leader for renewals (decision 108).
+
+A session has at most one unanswered request, and the next one describes the node after that answer. So the leader never
+takes a report of a fence for current after it has allowed the node to lift that fence.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+
+from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
+from orch_agent.packet_client import PacketLink
+from orch_agent.task.status import StatusTracker
+from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.leases import fence_bypass
+from orch_network.datapath.fence import boot_time_ms
+from orch_network.protocol import OP_FENCE
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import FAILURE_REASON_NETWORK, FAILURE_REASON_START
+from orch_support import loggers
+from orch_support.state_files import remove_file, sync_directory, write_file
+from orch_support.waiting import wait_for_event, wait_until
+
+log = loggers.get("leases")
+_CALL_TIMEOUT_S: Final = 5.0
+
+
+class User(Protocol):
+    """What a lease needs of a task's controller."""
+
+    task: Task
+    tracker: StatusTracker
+
+    @property
+    def has_network(self) -> bool:
+        """Whether the task is attached to its networks, or uses those of its partner."""
+
+
+class _Saved(msgspec.Struct):
+    """The ends of the leases, for the next daemon. They mean nothing after a reboot."""
+
+    boot_id: str
+    until_ms: dict[str, int]
+
+
+class NodeLeases:
+    """The leases of this node's volumes.
+
+    Args:
+        marks: a directory with an empty file for each volume whose users must be fenced. It survives a reboot.
+        saved: the file for the ends of the leases.
+        network: the link to the network process.
+        users: returns the controllers of all tasks.
+        mounts: returns whether a task mounts a volume.
+        adopted: waits until `users` includes the tasks of the previous daemon.
+    """
+
+    def __init__(
+        self,
+        marks: Path,
+        saved: Path,
+        network: PacketLink,
+        *,
+        users: Callable[[], Iterable[User]],
+        mounts: Callable[[Task, str], bool],
+        adopted: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._marks = marks
+        self._saved = saved
+        self._network = network
+        self._users = users
+        self._mounts = mounts
+        self._adopted = adopted
+        self._on_disk = {path.name for path in marks.glob("*") if VOLUME_NAME.match(path.name)}
+        known = self._read_saved() if self._on_disk else {}
+        #: The end of each marked volume's lease. A volume that is only in `_on_disk` is having its fences lifted.
+        self._until_ms = {volume: known.get(volume, 0) for volume in self._on_disk}
+        #: The volumes whose users are all fenced. `fence_before_start` keeps that true.
+        self._fenced: set[str] = set()
+        self._expired: set[str] = set()
+        self._interval_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
+        self._is_restarting = False
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._must_ask = asyncio.Event()
+        #: Set while the last answer has been applied as far as possible.
+        self._settled = asyncio.Event()
+        self._enforced = asyncio.Event()
+        self._answer: asyncio.Future[LeaseAnswer] | None = None
+
+    # ---- the session ---------------------------------------------------------------------------------
+
+    async def renew(self, send: Callable[[LeaseRequest], Awaitable[None]]) -> None:
+        """Asks for renewals as long as a session lasts. A node without marks only waits to be prompted."""
+        if self._until_ms:
+            self._must_ask.set()
+        sent_ms = 0
+        while True:
+            wait_s = self._interval_s - (boot_time_ms() - sent_ms) / 1000
+            await wait_for_event(self._must_ask, wait_s if self._until_ms else None)
+            self._must_ask.clear()
+            await self._settled.wait()
+            request = LeaseRequest(marked=self._until_ms, fenced=self._fenced, is_restarting=self._is_restarting)
+            self._answer = asyncio.get_running_loop().create_future()
+            sent_ms = boot_time_ms()
+            await send(request)
+            self._accept(await self._answer, sent_ms)
+            await self._settled.wait()
+            if set(request.marked) != self._until_ms.keys() or set(request.fenced) != self._fenced:
+                self._must_ask.set()  # the leader waits to hear of the change
+
+    def receive(self, answer: LeaseAnswer) -> None:
+        """Handles a message from the leader."""
+        if answer.is_prompt:
+            self._must_ask.set()
+        elif self._answer is not None and not self._answer.done():
+            self._answer.set_result(answer)
+
+    def _accept(self, answer: LeaseAnswer, sent_ms: int) -> None:
+        self._interval_s = answer.duration_ms / defaults.LEASE_RENEWALS / 1000
+        for volume in filter(VOLUME_NAME.match, answer.renewed):
+            self._until_ms[volume] = sent_ms + answer.duration_ms
+        # The users of a replaced copy stay fenced until they have stopped.
+        unused = [volume for volume in answer.replaced if not self._namespaces_of([volume])]
+        for volume in (*answer.lifted, *unused):
+            self._until_ms.pop(volume, None)
+            self._fenced.discard(volume)
+        self._settled.clear()
+        self._changed.set()
+
+    async def hand_back(self) -> None:
+        """Has the leader lift the fences, because this daemon exits and leaves its tasks running."""
+        self._is_restarting = True
+        if self._until_ms:
+            self._must_ask.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(defaults.LEASE_PAUSE_WAIT_MS / 1000):
+                await wait_until(lambda: not self._on_disk and not self._until_ms, self._enforced)
+        if self._on_disk:
+            log.warning("lease.not_handed_back", volumes=sorted(self._on_disk))
+
+    # ---- fences --------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Applies each answer. Without a leader, it repairs fences and reports those that the kernel has closed."""
+        await self._adopted()
+        while True:
+            self._changed.clear()
+            if self._on_disk or self._until_ms:
+                await self._enforce()
+            if not self._changed.is_set():
+                self._settled.set()
+            self._enforced.set()
+            # A suspend stops the kernel's timeouts, so no wait is as long as a lease.
+            left_s = [(until_ms - boot_time_ms()) / 1000 for until_ms in self._until_ms.values()]
+            wait_s = min([2 * self._interval_s, *(each for each in left_s if each > 0)])
+            await wait_for_event(self._changed, wait_s if self._on_disk or self._until_ms else None)
+
+    async def fence_before_start(self, user: User) -> None:
+        """Fences a task that is about to start, if it needs that. A later mark finds it among the users.
+
+        Raises:
+            TaskFailure: it cannot be fenced.
+        """
+        if not self._until_ms:
+            return
+        async with self._lock:
+            owner = _namespace_owner(user.task)
+            members = self._namespaces_of(self._until_ms).get(owner)
+            if members is None:
+                return
+            if bypass := self._bypass(members):
+                why = f"{bypass}, which a volume with failover does not allow: remove one of the two"
+                raise TaskFailure(why, FAILURE_REASON_START)
+            try:
+                await self._set_fence(owner, members)
+            except (LinkLost, LinkRefused) as error:
+                raise TaskFailure(f"cannot set up the lease: {error}", FAILURE_REASON_NETWORK) from error
+
+    async def _enforce(self) -> None:
+        """Makes the disk and the kernel match `_until_ms`."""
+        async with self._lock:
+            marked = set(self._until_ms)
+            lifted = self._on_disk - marked
+            self._log_expiry()
+            failed: set[str] = set()
+            try:
+                # A fence without a mark would never be renewed, so the mark comes first and goes last.
+                await asyncio.to_thread(self._write, dict(self._until_ms), marked - self._on_disk)
+                self._on_disk |= marked
+                for owner, members in self._namespaces_of(marked | lifted).items():
+                    if not await self._try_fence(owner, members):
+                        failed.update(self._volumes_of(members, marked | lifted))
+                for volume in lifted - failed:
+                    self._on_disk.discard(volume)
+                    await asyncio.to_thread(remove_file, self._marks / volume)
+                    log.info("lease.lifted", volume=volume)
+            except OSError as error:
+                log.warning("lease.mark_failed", why=str(error))
+                return
+            self._fenced |= (marked - failed) & self._until_ms.keys()
+
+    async def _try_fence(self, owner: str, members: Collection[User]) -> bool:
+        if any(each.task.spec.container.namespaces.network == "host" for each in members):
+            return not self._volumes_of(members, self._until_ms)
+        try:
+            await self._set_fence(owner, members)
+        except (LinkLost, LinkRefused) as error:
+            log.warning("lease.fence_failed", task=owner, why=str(error))
+            return False
+        return not self._bypass(members)
+
+    async def _set_fence(self, owner: str, members: Collection[User]) -> None:
+        """Gives a namespace the earliest end of its volumes' leases. Without such a volume, it lifts the fence."""
+        ends = {volume: self._until_ms[volume] for volume in self._volumes_of(members, self._until_ms)}
+        fields = {"task_id": owner, "until_ms": min(ends.values(), default=None)}
+        await self._network.call(OP_FENCE, fields, timeout_s=_CALL_TIMEOUT_S, retry=True)
+        ended = [volume for volume, until_ms in ends.items() if until_ms <= boot_time_ms()]
+        for member in members:
+            member.tracker.record_fence(min(ended, default=""))
+
+    def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[User]]:
+        """Returns all tasks in each network namespace that has a user of these volumes, by the task that owns it."""
+        members = defaultdict(list)
+        for user in self._users():
+            if user.has_network:
+                members[_namespace_owner(user.task)].append(user)
+        return {owner: users for owner, users in members.items() if self._volumes_of(users, volumes)}
+
+    def _volumes_of(self, members: Collection[User], volumes: Iterable[str]) -> list[str]:
+        return [volume for volume in volumes if any(self._mounts(member.task, volume) for member in members)]
+
+    def _bypass(self, members: Collection[User]) -> str:
+        if not self._volumes_of(members, self._until_ms):
+            return ""
+        for member in members:
+            mounts_volume = bool(self._volumes_of([member], self._until_ms))
+            if how := fence_bypass(member.task.spec.container, mounts_volume=mounts_volume):
+                return f"{member.task.service_name} {how}"
+        return ""
+
+    def _log_expiry(self) -> None:
+        expired = {volume for volume, until_ms in self._until_ms.items() if until_ms <= boot_time_ms()}
+        for volume in expired - self._expired:
+            log.warning("lease.ended", volume=volume, effect="its users cannot answer until a leader renews the lease")
+        for volume in (self._expired - expired) & self._until_ms.keys():
+            log.info("lease.resumed", volume=volume)
+        self._expired = expired
+
+    # ---- files ---------------------------------------------------------------------------------------
+
+    def _write(self, until_ms: dict[str, int], new: Collection[str]) -> None:
+        if new:
+            self._marks.mkdir(exist_ok=True)
+            sync_directory(self._marks.parent)
+        for volume in new:
+            write_file(self._marks / volume, b"")
+            log.info("lease.started", volume=volume)
+        if until_ms:
+            with suppress(OSError):  # an older end only makes the next daemon close the fence early
+                write_file(self._saved, msgspec.json.encode(_Saved(_boot_id(), until_ms)), durable=False)
+
+    def _read_saved(self) -> dict[str, int]:
+        try:
+            saved = msgspec.json.decode(self._saved.read_bytes(), type=_Saved)
+        except (OSError, msgspec.DecodeError):
+            return {}
+        return saved.until_ms if saved.boot_id == _boot_id() else {}
+
+
+def _namespace_owner(task: Task) -> str:
+    return task.partner_task_id or task.id
+
+
+@cache
+def _boot_id() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
