@@ -74,6 +74,7 @@ from orch_agent.task.context import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainers
+from orch_agent.task.leases import NodeLeases
 from orch_agent.task.mounting import TaskMounter
 from orch_agent.task.networks import TaskNetworks
 from orch_agent.task.policy import TaskPolicy
@@ -81,7 +82,6 @@ from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
-from orch_agent.volumes.leases import NodeLeases
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers

@@ -23,7 +23,7 @@ from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.relay import RelayServer
 from orch_agent.session.timing import SessionTiming
-from orch_agent.volumes.leases import NodeLeases
+from orch_agent.task.leases import NodeLeases
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_proto import defaults, dispatcher_pb2_grpc
@@ -288,7 +288,7 @@ class SessionClient:
         finally:
             self._lost_at_s = self._heard_at_s if silence.expired() else loop.time()
 
-    async def _exchange(self, stream: _Stream, channel: grpc.aio.Channel, silence: asyncio.Timeout) -> None:
+    async def _exchange(self, stream: _Stream, channel: grpc.aio.Channel, silence: asyncio.Timeout) -> None:  # noqa: PLR0912 -- one case for each message
         outgoing: asyncio.Queue[dispatcher.AgentMessage] = asyncio.Queue(MAX_OUTGOING)
         async with TaskGroup() as group:
             group.create_task(self._send(stream, outgoing))

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from orch_agent.runtime import Runtime
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.freeze_gate import FreezeGate
+from orch_agent.task.leases import NodeLeases
 from orch_agent.task.open_layers import OpenLayers
 from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
-from orch_agent.volumes.leases import NodeLeases
 from orch_proto import types_pb2 as types
 
 

@@ -15,11 +15,11 @@ from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.clones import Origin
 from orch_manager.dispatcher.distribution import Distributor
 from orch_manager.dispatcher.heartbeat_deadlines import Liveness
+from orch_manager.dispatcher.leases import Leases
 from orch_manager.dispatcher.node_status import must_withhold_shortages, write_down, write_ready
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
-from orch_manager.standbys.leases import Leases
 from orch_manager.state import task_states
 from orch_manager.state.faults import Faults
 from orch_manager.state.traffic import TrafficTable

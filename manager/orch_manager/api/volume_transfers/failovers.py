@@ -139,7 +139,7 @@ class Failover(Move):
     async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
         self._require_consent(plan, copies)
         with self._holds.operation() as operation_id:
-            async with AsyncExitStack() as stack:
+            async with self._leader.registry.leases.end(plan.volumes), AsyncExitStack() as stack:
                 writers = await self._stage_snapshot(
                     stack, plan, dict.fromkeys(plan.volumes, _REPLACE), plan.snapshot_id
                 )

@@ -19,8 +19,8 @@ import msgspec
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.packet_client import PacketLink
 from orch_agent.task.status import StatusTracker
+from orch_model.access.fences import fence_bypass
 from orch_model.volumes.drivers import VOLUME_NAME
-from orch_model.volumes.leases import fence_bypass
 from orch_network.datapath.fence import boot_time_ms
 from orch_network.protocol import OP_FENCE
 from orch_proto import defaults

@@ -1,4 +1,4 @@
-"""The rules of leases that managers and nodes share. See decision 108."""
+"""Finds what lets a container get around the fence of a lease. See decision 108."""
 
 from __future__ import annotations
 

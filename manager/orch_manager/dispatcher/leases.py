@@ -197,7 +197,7 @@ class Leases:
         self._stopped += Counter(volumes)
         try:
             copies = [copy for name in volumes for copy in self._store.find(VolumeCopy, volume=name) if copy.is_leased]
-            while self._still_leads(term) and (wait_s := self.wait_s(copies)):
+            while self._still_leads(term) and (wait_s := self.wait_s(copies)):  # noqa: ASYNC110
                 await asyncio.sleep(min(max(wait_s, 0.001), _RETRY_S))
             if not self._still_leads(term):
                 raise Unavailable(
