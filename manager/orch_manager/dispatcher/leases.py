@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -31,8 +30,6 @@ from orch_support import loggers
 from orch_support.waiting import wait_until
 
 _log = loggers.get("leases")
-#: Only for tests, which cannot wait for minutes. All managers must have the same value.
-_TEST_VARIABLE: Final = "ORCH_TEST_LEASE_MS"
 _RETRY_S: Final = 0.5
 
 
@@ -53,7 +50,6 @@ class Leases:
         self._store = store
         self._clock = clock
         self._sessions = sessions
-        self.duration_ms = int(os.environ.get(_TEST_VARIABLE) or defaults.LEASE_MS)
         #: The term that this manager leads, and since when. No earlier leader has granted a lease after that time.
         self._term: int | None = None
         self._elected_s = math.inf
@@ -109,7 +105,7 @@ class Leases:
             await asyncio.sleep(_RETRY_S)
         # Nothing is awaited from here on, so `end` either prevents this renewal or knows its time.
         wanted = set() if request.is_restarting else self.wanted(self._store, node_id)
-        answer = LeaseAnswer(duration_ms=self.duration_ms)
+        answer = LeaseAnswer(duration_ms=defaults.LEASE_MS)
         for volume in sorted(wanted.union(request.marked)):
             copy = copy_on(self._store, volume, node_id) or VolumeCopy()
             may_go = volume in unleased and volume not in wanted
@@ -146,7 +142,7 @@ class Leases:
             return set()
         # Even without an edit, only a transaction comes after every write whose outcome was unknown.
         try:
-            timeout_s = self.duration_ms / defaults.LEASE_RENEWALS / 1000
+            timeout_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
             write = partial(self._write, session, request)
             return await self._store.update(write, reason="leases", timeout_s=timeout_s)
         except (ConsensusError, StoreError) as error:
@@ -176,11 +172,11 @@ class Leases:
     def ends_s(self, copy: VolumeCopy) -> float:
         """Returns the latest time at which a leased copy's lease ends, on the monotonic clock."""
         renewed_s = self._renewed_s.get(copy.node_id, {}).get(copy.volume, -math.inf)
-        return max(renewed_s, self._elected_s) + self.duration_ms / 1000
+        return max(renewed_s, self._elected_s) + defaults.LEASE_MS / 1000
 
     def wait_s(self, copies: Iterable[VolumeCopy]) -> float:
         """Returns the time until the leases and the margin have passed, unless they are renewed."""
-        margin_s = defaults.LEASE_MARGIN_MS / 1000 * self.duration_ms / defaults.LEASE_MS
+        margin_s = defaults.LEASE_MARGIN_MS / 1000
         now_s = self._clock.monotonic_s()
         return max([0.0, *(self.ends_s(copy) + margin_s - now_s for copy in copies)])
 
@@ -232,7 +228,7 @@ class Leases:
         members = members_of(self._store.engine)
         is_manager = any(each.member.node_id == node_id for each in members)
         if is_manager and not self._store.engine.quorum.failure_tolerance(each.quorum_status for each in members):
-            self._paused_until_s = self._clock.monotonic_s() + self.duration_ms / 1000
+            self._paused_until_s = self._clock.monotonic_s() + defaults.LEASE_MS / 1000
             await self._lift_all(but=node_id)
 
     async def _lift_all(self, *, but: str = "") -> list[str]:
