@@ -330,6 +330,8 @@ _ROWS: Final = (
     _read("Relay/BuildLogin", Callers.AGENTS, "get the credentials for [image {0.reference}]", _HERE, long_lived=True),
     # The handler writes the audit record.
     _read("Relay/ReportNodeRefusal", Callers.AGENTS, "report a refusal", _HERE, long_lived=True),
+    # The handler also checks that the node is shutting down.
+    _write("Relay/HandOverVolumes", Callers.AGENTS, "send the last snapshots of a node", _HERE, long_lived=True),
     # ---- Raft ----------------------------------------------------------------------------------------
     _read("Raft/Stream", Callers.MANAGER, "exchange Raft messages", _HERE, without_state=True, long_lived=True),
     _read("Raft/Snapshot", Callers.MANAGER, "send a Raft snapshot", _HERE, without_state=True, long_lived=True),

@@ -134,6 +134,11 @@ class RelayStub:
                 request_serializer=orch__proto_dot_dispatcher__pb2.NodeRefusal.SerializeToString,
                 response_deserializer=orch__proto_dot_dispatcher__pb2.NodeRefusalResponse.FromString,
                 _registered_method=True)
+        self.HandOverVolumes = channel.unary_unary(
+                '/orch.v1.Relay/HandOverVolumes',
+                request_serializer=orch__proto_dot_dispatcher__pb2.HandOverVolumesRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_dispatcher__pb2.HandOverVolumesResponse.FromString,
+                _registered_method=True)
 
 
 class RelayServicer:
@@ -174,6 +179,13 @@ class RelayServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HandOverVolumes(self, request, context):
+        """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelayServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -201,6 +213,11 @@ def add_RelayServicer_to_server(servicer, server):
                     servicer.ReportNodeRefusal,
                     request_deserializer=orch__proto_dot_dispatcher__pb2.NodeRefusal.FromString,
                     response_serializer=orch__proto_dot_dispatcher__pb2.NodeRefusalResponse.SerializeToString,
+            ),
+            'HandOverVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.HandOverVolumes,
+                    request_deserializer=orch__proto_dot_dispatcher__pb2.HandOverVolumesRequest.FromString,
+                    response_serializer=orch__proto_dot_dispatcher__pb2.HandOverVolumesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -338,6 +355,33 @@ class Relay:
             '/orch.v1.Relay/ReportNodeRefusal',
             orch__proto_dot_dispatcher__pb2.NodeRefusal.SerializeToString,
             orch__proto_dot_dispatcher__pb2.NodeRefusalResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOverVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Relay/HandOverVolumes',
+            orch__proto_dot_dispatcher__pb2.HandOverVolumesRequest.SerializeToString,
+            orch__proto_dot_dispatcher__pb2.HandOverVolumesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,8 @@ class RelayStub:
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
     ReportNodeRefusal: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]
     """Adds a request that the node refused on one of its own sockets to the audit log."""
+    HandOverVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]
+    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move."""
 
 @_typing.type_check_only
 class RelayAsyncStub(RelayStub):
@@ -87,6 +89,8 @@ class RelayAsyncStub(RelayStub):
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
     ReportNodeRefusal: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]  # type: ignore[assignment]
     """Adds a request that the node refused on one of its own sockets to the audit log."""
+    HandOverVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]  # type: ignore[assignment]
+    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move."""
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -128,5 +132,13 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.NodeRefusalResponse, _abc.Awaitable[_dispatcher_pb2.NodeRefusalResponse]]:
         """Adds a request that the node refused on one of its own sockets to the audit log."""
+
+    @_abc_1.abstractmethod
+    def HandOverVolumes(
+        self,
+        request: _dispatcher_pb2.HandOverVolumesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.HandOverVolumesResponse, _abc.Awaitable[_dispatcher_pb2.HandOverVolumesResponse]]:
+        """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move."""
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

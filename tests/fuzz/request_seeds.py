@@ -153,6 +153,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Relay/FetchImage": {"node_id": WORKER, "reference": "web:1", "image_id": IMAGE_ID},
         "Relay/WantedImages": {"node_id": WORKER},
         "Relay/BuildLogin": {"node_id": WORKER, "reference": "web:1"},
+        "Relay/HandOverVolumes": {"node_id": WORKER},
         "Relay/ReportNodeRefusal": {"node_id": WORKER},
     }
     return {} if first_field in ("input", "output") else seeds.get(method, {})

@@ -492,9 +492,16 @@ class Agent:
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
         """Takes the node out of service; see `NodeShutdown.run`."""
-        return await NodeShutdown(self._worker, self._session, self._reporter, self._network, self._ingress).run(
-            reason, limit_s
+        shutdown = NodeShutdown(
+            self._worker,
+            self._session,
+            self._reporter,
+            self._network,
+            self._ingress,
+            node_id=self._membership.node_id,
+            pool=self._volumes.pool,
         )
+        return await shutdown.run(reason, limit_s)
 
     async def announce_exit(self) -> None:
         """Tells the leader that the daemon exits but the tasks keep running, so that it waits for the next daemon."""

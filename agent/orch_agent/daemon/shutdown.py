@@ -5,7 +5,8 @@
    serving until another one can take over. If a balancer checks the node's readiness, the ports for routes close only
    once it has had time to notice.
 2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
-3. The node reports their final statuses and closes its session. The leader immediately marks it as down.
+3. The node reports their final statuses. If it has snapshots, it waits until the leader has sent the last ones.
+4. It closes its session. The leader immediately marks it as down.
 
 None of these steps requires a leader. If there is none, the node stops its tasks on its own.
 """
@@ -17,12 +18,16 @@ import subprocess
 import time
 from collections.abc import Callable
 
+import grpc
+
+from orch_agent.errors import RelayFailed, closed_channel_as_error
 from orch_agent.host.processes import STOP_WAIT_S
 from orch_agent.host.systemd_notify import notify
 from orch_agent.ingress.service import Ingress
 from orch_agent.network.sync import NetworkSync
 from orch_agent.session.client import CLOSE_TIMEOUT_S, SessionClient
 from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
+from orch_agent.volumes.btrfs.pool import Pool
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_model.enums import enum_word
@@ -30,12 +35,18 @@ from orch_model.services.stop_delay import longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.dispatcher_pb2 import HandOverVolumesRequest
+from orch_proto.dispatcher_pb2_grpc import RelayStub
 from orch_support import loggers
 
 log = loggers.get("node")
 _POLL_S = 0.02
 _LEADER_WAIT_S = defaults.SHUTDOWN_LEADER_WAIT_MS / 1000
 _HANDOVER_WAIT_S = defaults.SHUTDOWN_HANDOVER_MS / 1000 + _LEADER_WAIT_S
+_SNAPSHOTS_WAIT_S = defaults.SHUTDOWN_SNAPSHOTS_MS / 1000
+_ELECTION_WAIT_S = defaults.ALONE_AFTER_MS / 1000
+_SNAPSHOT_ATTEMPTS = 3
+_SNAPSHOT_RETRY_S = 1.0
 
 
 def is_host_shutting_down() -> bool:
@@ -55,13 +66,23 @@ class NodeShutdown:
     """Drains the node, stops its tasks and closes its session."""
 
     def __init__(
-        self, worker: Worker, session: SessionClient, reporter: StatusReporter, network: NetworkSync, ingress: Ingress
+        self,
+        worker: Worker,
+        session: SessionClient,
+        reporter: StatusReporter,
+        network: NetworkSync,
+        ingress: Ingress,
+        *,
+        node_id: str,
+        pool: Pool,
     ) -> None:
         self._worker = worker
         self._session = session
         self._reporter = reporter
         self._network = network
         self._ingress = ingress
+        self._node_id = node_id
+        self._pool = pool
 
     async def run(self, reason: objects.NodeStopReason.ValueType, limit_s: float) -> list[str]:
         """Stops all tasks and closes the session.
@@ -71,7 +92,7 @@ class NodeShutdown:
             limit_s: the longest wait for the tasks after their stop delays, in seconds, whatever their grace periods.
 
         Returns:
-            A note for each task that did not stop in time.
+            A note for each task that did not stop in time, and for each last snapshot that is missing.
         """
         log.info("node.stopping", reason=enum_word(objects.NodeStopReason, reason))
         # Requests that this node is forwarding to other nodes need its network for a moment longer.
@@ -92,10 +113,41 @@ class NodeShutdown:
         await self._ingress.stop()
         await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
         is_reported = self._is_reported()
+        failures = await self._hand_over_volumes()
+        for failure in failures:
+            log.warning("node.last_snapshot_failed", reason=failure)
         await self._session.close()
         stuck = [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_finished]
         log.info("node.stopped", leader_informed=is_reported, stuck_tasks=len(stuck))
-        return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck]
+        return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck] + failures
+
+    async def _hand_over_volumes(self) -> list[str]:
+        """Has the leader send the last snapshots to the standbys, even across an election. Returns what has failed."""
+        try:
+            if not await asyncio.to_thread(self._pool.volumes_with_snapshots):
+                return []
+        except OSError as error:
+            return [f"cannot send the last snapshots: {error}"]
+        _extend_timeout(_SNAPSHOTS_WAIT_S + _ELECTION_WAIT_S)
+        deadline_s = time.monotonic() + _SNAPSHOTS_WAIT_S
+        request = HandOverVolumesRequest(node_id=self._node_id)
+        failures = ["cannot send the last snapshots: there is no leader"]
+        for _ in range(_SNAPSHOT_ATTEMPTS):
+            await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _ELECTION_WAIT_S)
+            channel, left_s = self._session.channel, deadline_s - time.monotonic()
+            if channel is None or not self._session.is_usable or left_s <= 0:
+                break
+            try:
+                with closed_channel_as_error():
+                    failures = list((await RelayStub(channel).HandOverVolumes(request, timeout=left_s)).failures)
+            except grpc.aio.AioRpcError as error:
+                failures = [f"cannot send the last snapshots: {error.details()}"]
+            except RelayFailed as error:
+                failures = [f"cannot send the last snapshots: {error}"]
+            if not failures:
+                break
+            await asyncio.sleep(_SNAPSHOT_RETRY_S)
+        return failures
 
     def _is_drain_ordered(self) -> bool:
         """Returns whether the leader has told every unfinished task to stop or to hand over."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final, get_args
 
+from orch_model.events import FAILED_OVER
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_rollback, version_has_run
 from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
@@ -100,6 +101,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_ignored_devices(snapshot),
         *_uncopied_images(snapshot),
         *_volumes(snapshot),
+        *_failovers(snapshot),
     ]
     unique = {each.key: each for each in found}.values()
     return sorted(unique, key=lambda each: (-each.severity, _KINDS.index(each.kind), each.name, each.key))
@@ -341,6 +343,28 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
 
 
+def _failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """The service is well again, but people must learn that it has lost writes."""
+    since_ms = snapshot.now_unix_ms - defaults.STATUS_FAILOVER_MS
+    for event in snapshot.events:
+        if event.action != FAILED_OVER or event.timestamp_unix_ms < since_ms:
+            continue
+        mounts = ((each, mount) for each in snapshot.services.values() for mount in each.spec.task.container.mounts)
+        user = next((each for each, mount in mounts if mount.source == event.object_name), None)
+        yield ClusterProblem(
+            f"volume/{event.object_name}/failover/{event.timestamp_unix_ms}",
+            _WARNING,
+            "volume",
+            event.object_name,
+            f"failed over {event.reason}",
+            "whatever was written after that time is not in the volume",
+            "If the old node returns, its diverged copy has those writes. This notice ends by itself.",
+            "orch volume ls",
+            since_unix_ms=event.timestamp_unix_ms,
+            stack=snapshot.stack_name(user) if user else "",
+        )
+
+
 def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
     """`stack` is that of a service that mounts the volume, or None if there is no such service."""
     effect = "It stays listed" if stack is None else "Its users wait"
@@ -379,7 +403,9 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         summary = f"was left behind on {node}"
         if copy.state == VOLUME_COPY_STATE_DIVERGED:
             summary = f"has a diverged copy on {node}"
-            cause = "that copy was replaced, for example by an import, and may have data that no other has"
+            cause = (
+                "that copy was replaced, for example by an import or a failover, and may have data that no other has"
+            )
         elif copy.volume.startswith(ORPHAN_PREFIX):
             cause = "it has the files of a container that the cluster no longer knows"
         else:
@@ -388,7 +414,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         advice = f"{save} the data if you need it. Then run `orch volume rm --node {target}`."
         if is_from_before_restore(copy.volume):
             summary = f"is kept on {node}"
-            cause = "it has the data that a restore has replaced"
+            cause = "it has the data that a restore or a failover has replaced"
         # After a restore of the managers, the copy that is left behind may have the latest data.
         elif copy.volume in snapshot.info.volumes_without_usable_copy:
             advice = (

@@ -39,6 +39,8 @@ def planned(stored: BackupRecord, policy: BackupPolicy | None, now_ms: int) -> B
         times = _due_times(policy, last_ms)
         due_ms = next(times)
         record.overdue_at_unix_ms = max(next(times), due_ms + (due_ms - last_ms))
+        if last_ms < stored.due_at_unix_ms <= now_ms:  # see `due_now`
+            due_ms = min(due_ms, stored.due_at_unix_ms)
     else:
         soon_ms = now_ms + defaults.BACKUP_DELAY_MS
         due_ms = min(stored.due_at_unix_ms or soon_ms, soon_ms)
@@ -49,6 +51,13 @@ def planned(stored: BackupRecord, policy: BackupPolicy | None, now_ms: int) -> B
     if record.HasField("failure") and stored.due_at_unix_ms:
         due_ms = min(stored.due_at_unix_ms, next(_due_times(policy, now_ms)))
     record.due_at_unix_ms = due_ms
+    return record
+
+
+def due_now(stored: BackupRecord, now_ms: int) -> BackupRecord:
+    """Returns a record whose next backup does not wait for the schedule, if it has one."""
+    record = copy_of(stored)
+    record.due_at_unix_ms = min(stored.due_at_unix_ms, now_ms)
     return record
 
 

@@ -17,6 +17,7 @@ from orch_proto.objects_pb2 import (
     NodeStopReason,
     Service,
     Volume,
+    VolumeCopy,
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.audit import record_refusal
@@ -46,6 +47,9 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
         check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
     key_notice = drop_taken_key(transaction, node_id, description)
     _accept_shortages(transaction, description)
+    was_away = node.description.stop_reason or node.status.state != NodeState.NODE_STATE_READY
+    if was_away and not description.stop_reason:
+        _reopen_volumes(transaction, node_id)
     node.description.CopyFrom(description)
     node.status.restored = False
     if address:
@@ -57,6 +61,15 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     if node.SerializeToString(deterministic=True) != before:
         transaction.update(node)
     return ""
+
+
+def _reopen_volumes(transaction: Transaction, node_id: str) -> None:
+    """Tasks may start on a node that returns, so the snapshots of its shutdown are no longer the last word."""
+    for stored in transaction.find(VolumeCopy, node_id=node_id):
+        if stored.standby.is_final:
+            copy = transaction.edit(VolumeCopy, stored.id)
+            copy.standby.is_final = False
+            transaction.update(copy)
 
 
 def must_withhold_shortages(reader: StoreReader, description: NodeDescription) -> bool:

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from orch_manager.errors import translate_errors
@@ -18,6 +18,8 @@ from orch_proto.dispatcher_pb2 import (
     BuildLoginRequest,
     FetchImagePart,
     FetchImageRequest,
+    HandOverVolumesRequest,
+    HandOverVolumesResponse,
     NodeRefusal,
     NodeRefusalResponse,
     WantedImagesRequest,
@@ -40,13 +42,22 @@ class RelayService(RelayServicer):
         broker: serves `Open`.
         delivery: serves `FetchImage`.
         permits: the builds that nodes are running.
+        hand_over: serves `HandOverVolumes` for a node's ID.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, delivery: ImageDelivery, permits: NodePermits) -> None:
+    def __init__(
+        self,
+        store: Store,
+        broker: RelayBroker,
+        delivery: ImageDelivery,
+        permits: NodePermits,
+        hand_over: Callable[[str], Awaitable[list[str]]],
+    ) -> None:
         self._store = store
         self._broker = broker
         self._delivery = delivery
         self._permits = permits
+        self._hand_over = hand_over
 
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
         """Connects an agent's stream to the waiting caller."""
@@ -69,6 +80,12 @@ class RelayService(RelayServicer):
         """Returns registry credentials for a build."""
         del context
         return build_credentials(self._store, self._permits, request)
+
+    async def HandOverVolumes(self, request: HandOverVolumesRequest, context: Any) -> HandOverVolumesResponse:
+        """Sends the last snapshots of a node that shuts down."""
+        del context
+        current_call().require_node(request.node_id)
+        return HandOverVolumesResponse(failures=await self._hand_over(request.node_id))
 
     async def ReportNodeRefusal(self, request: NodeRefusal, context: Any) -> NodeRefusalResponse:
         """Records a refusal under the node's own name, because the manager cannot verify it."""

@@ -231,7 +231,7 @@ class Manager:
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         delivery = ImageDelivery(self.store, broker, calls, permits)
-        self._relays = RelayService(self.store, broker, delivery, permits)
+        self._relays = RelayService(self.store, broker, delivery, permits, transfers.hand_over)
         self.control = ControlService(
             self.store,
             lister=Lister(self.store, self._census),

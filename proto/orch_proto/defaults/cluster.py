@@ -91,6 +91,13 @@ SHUTDOWN_LEADER_WAIT_MS: Final = _group.add(
     "limit",
     "allows for an election; then the node proceeds without a leader",
 )
+SHUTDOWN_SNAPSHOTS_MS: Final = _group.add(
+    "time that a stopping node waits for its last snapshots",
+    120_000,
+    "ms",
+    "limit",
+    "they have the writes of one period; a shutdown must end even if they do not arrive",
+)
 SYSTEMD_CALL_MS: Final = _group.add("wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
 ALONE_AFTER_MS: Final = _group.add(
     "time disconnected before an agent restarts tasks itself",

@@ -277,6 +277,9 @@ STATUS_STARTING_MS: Final = _group.add(
     "wait for a replica to start", 300_000, "ms", "default", "a longer one needs attention; most pulls are shorter"
 )
 STATUS_RECENT_MS: Final = _group.add("period in which memory kills count", 3_600_000, "ms", "default", "an hour")
+STATUS_FAILOVER_MS: Final = _group.add(
+    "time that a failover stays in the status", 600_000, "ms", "default", "long enough for its notification"
+)
 STATUS_EVENTS: Final = _group.add("warnings and failures that are examined", 1000, "count", "limit", "the newest")
 STATUS_MEMORY_KILLS: Final = _group.add(
     "memory kills that need attention", 3, "count", "default", "even if all replicas run again"

@@ -113,7 +113,10 @@ def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, tu
                 await asyncio.sleep(0)
             worker, network = Mock(controllers={}, is_offline=False), Mock(is_forwarding=False)
             ingress = AsyncMock(close_ports=Mock(), announce_closing=AsyncMock(return_value=0))
-            await NodeShutdown(worker, client, Mock(), network, ingress).run(NODE_STOP_REASON_LEAVE, 1)
+            pool = Mock(volumes_with_snapshots=list)
+            await NodeShutdown(worker, client, Mock(), network, ingress, node_id="", pool=pool).run(
+                NODE_STOP_REASON_LEAVE, 1
+            )
             assert leader.has_left
 
     asyncio.run(scenario())

@@ -101,6 +101,7 @@ class Failover(Move):
             is_import=True,
             backup_time_unix_ms=standby.taken_at_unix_ms,
             snapshot_id=standby.snapshot_id,
+            subvolumes=volumes,
         )
         plan = replace(plan, kept=await self._names_for_kept(volumes, plan.target))
         await self._check(plan)
@@ -139,7 +140,11 @@ class Failover(Move):
     async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
         self._require_consent(plan, copies)
         with self._holds.operation() as operation_id:
-            async with self._leader.registry.leases.end(plan.volumes), AsyncExitStack() as stack:
+            async with (
+                self._leader.snapshot_locks.hold(plan.what, plan.volumes),
+                self._leader.registry.leases.end(plan.volumes),
+                AsyncExitStack() as stack,
+            ):
                 writers = await self._stage_snapshot(
                     stack, plan, dict.fromkeys(plan.volumes, _REPLACE), plan.snapshot_id
                 )
@@ -154,7 +159,7 @@ class Failover(Move):
 
     def _require_consent(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
         request = self._request
-        if _loses_nothing(copies) or request.force or request.snapshot_id == plan.snapshot_id:
+        if _loses_nothing(self._store, copies) or request.force or request.snapshot_id == plan.snapshot_id:
             return
         moment = backup_time(plan.backup_time_unix_ms)
         why = f"what was written after {moment} would be missing, and that has not been confirmed"
@@ -201,7 +206,7 @@ class FailoverDryRun(Failover):
             self._result.volumes.append(result)
         moment = backup_time(plan.backup_time_unix_ms)
         sentences = [f"The standby on {self._name(plan.target)} is from {moment}."]
-        if _loses_nothing(copies):
+        if _loses_nothing(self._store, copies):
             sentences.append(f"{self._name(plan.source)} sent it after it had stopped its tasks. Nothing is lost.")
         else:
             self._result.snapshot_id = plan.snapshot_id
@@ -231,8 +236,10 @@ class FailoverDryRun(Failover):
         return [state, missing, f"It stays on {name}, in a diverged copy.", serving]
 
 
-def _loses_nothing(copies: Sequence[VolumeCopy]) -> bool:
-    return all(copy.standby.is_final for copy in copies)
+def _loses_nothing(reader: StoreReader, copies: Sequence[VolumeCopy]) -> bool:
+    """Managers that come from a backup do not know whether the node has run since its shutdown."""
+    node = reader.get(Node, copies[0].node_id) or Node()
+    return not node.status.restored and all(copy.standby.is_final for copy in copies)
 
 
 def _is_on(reader: StoreReader, volume: str, node_id: str) -> bool:

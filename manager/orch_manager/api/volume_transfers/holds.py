@@ -12,9 +12,11 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from orch_manager.api.volume_transfers.planning import Plan, check_replaceable, check_users, rejected_users, users
+from orch_manager.backups import schedule
 from orch_manager.clock import IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state import job_starts, task_states, volume_copies
+from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
@@ -28,10 +30,12 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.repositories import repository_of
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.revisions import has_fallback, waits_for_data
 from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
+from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError
@@ -194,12 +198,27 @@ class Holds:
                 volume_copies.record_restored(
                     transaction, volume, plan.target, replaces=[plan.source], is_contained=is_contained
                 )
+            for volume in plan.subvolumes:
+                _record_subvolume(transaction, plan, volume)
 
         await self._write(plan, write)
 
     async def _write(self, plan: Plan, write: Callable[[Transaction], None]) -> None:
         with translate_errors(plan.what):
             await self._store.update(write, reason="transfer volume")
+
+
+def _record_subvolume(transaction: Transaction, plan: Plan, volume: str) -> None:
+    """Completes the record of a new copy that comes from a snapshot."""
+    copy = copy_of(copy_on(transaction, volume, plan.target) or VolumeCopy())
+    copy.is_subvolume = True
+    if plan.last_snapshot and policies_of(transaction, volume).standby_ms:
+        copy.standby.CopyFrom(plan.last_snapshot)
+        copy.standby.node_id = plan.source
+    transaction.update(copy)
+    # After a failover, the last backup may have writes that the volume has lost. It must not stay the latest.
+    if plan.snapshot_id and (stored := transaction.get(BackupRecord, repository_of(volume))):
+        transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
 
 
 def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.authorization.lookup import resolve
 from orch_manager.relay.transfer_streams import NodeEnd
+from orch_manager.standbys.groups import group_of_copies
+from orch_manager.standbys.sending import send_snapshot
+from orch_manager.state.protection import policies_of
+from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
@@ -20,17 +24,25 @@ from orch_manager.state.volume_copies import (
     actual_state,
     copy_on,
     kept_copies,
+    new_copy,
     require_room,
 )
 from orch_manager.store.tables import StoreReader
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.node_pb2 import ImageTransfer, RelayCall, VolumeReport
-from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Node, VolumeStandby
 from orch_rpc.errors import (
     FailedPrecondition,
     ResourceExhausted,
+    Unavailable,
 )
+
+#: The most snapshots that a move sends before it stops the users. They may write as fast as it sends.
+_ROUNDS: Final = 4
+#: What is written during such a short round is worth no further one.
+_SHORT_ROUND_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +53,17 @@ class _Copy:
     reader: NodeEnd
     writer: NodeEnd
     size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Ends:
+    """What a move has prepared."""
+
+    sizes: dict[str, int]
+    #: The plain volumes.
+    copies: list[_Copy]
+    #: How to write each subvolume, once its last snapshot has arrived.
+    writes: dict[str, calls.VolumeWriteCall]
 
 
 class Move(Transfer):
@@ -90,47 +113,102 @@ class Move(Transfer):
             plan = replace(plan, kept=await self._names_for_kept(volumes, target))
             for kept in filter(None, plan.kept.values()):
                 await self._read(require_room, kept, plan.what)
+        plan = replace(plan, subvolumes=await self._subvolumes(volumes, source))
         with self._holds.operation() as operation_id:
-            async with AsyncExitStack() as stack:
-                plan, copies = await self._open_move(stack, plan, targets)
+            async with self._leader.snapshot_locks.hold(plan.what, plan.subvolumes), AsyncExitStack() as stack:
+                plan, ends = await self._open_move(stack, plan, targets)
                 if others := ", ".join(volumes[1:]):
                     self._streams.say(f"Moving {others} too, because the same tasks need it.")
                 replaced = await self._stop_users(plan, operation_id)
-                sizes = {copy.volume: await self._copy(plan, copy) for copy in copies}
-                await self._switch(plan, operation_id, [copy.writer for copy in copies])
+                sizes = ends.sizes | {copy.volume: await self._copy(plan, copy) for copy in ends.copies}
+                writers = [copy.writer for copy in ends.copies]
+                if plan.subvolumes:
+                    last = await self._send_last_snapshot(plan)
+                    writers += await self._stage_snapshot(stack, plan, ends.writes, last.snapshot_id)
+                    plan = replace(plan, last_snapshot=last)
+                await self._switch(plan, operation_id, writers)
         await self._finish(plan, sizes, replaced)
+
+    async def _subvolumes(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
+        """Returns the volumes that travel as snapshots. The others are packed while their users are stopped."""
+        wanted = [name for name in volumes if is_on_btrfs(policies_of(self._store, name))]
+        await self._streams.wait_for(source)
+        if wanted and not node_is_up(self._store.get(Node, source)):
+            advice = f"repeat the command when it is ready; to go on from a standby: orch volume failover {wanted[0]}"
+            raise Unavailable(self._what, f"node {self._name(source)} is down", advice)
+        return tuple(
+            [found.name for name in wanted for found in await self._listed(name, source) if found.is_subvolume]
+        )
 
     def _suitable_targets(self, reader: StoreReader, volumes: Sequence[str], source: str) -> list[str]:
         avoided = {resolve(reader, Node, reference).id for reference in self._request.avoided}
         return planning.suitable_targets(reader, self._what, volumes, source, avoided)
 
-    async def _open_move(self, stack: AsyncExitStack, plan: Plan, targets: Sequence[str]) -> tuple[Plan, list[_Copy]]:
+    async def _open_move(self, stack: AsyncExitStack, plan: Plan, targets: Sequence[str]) -> tuple[Plan, _Ends]:
         """Measures the volumes and prepares the first target that has room, while the users still run."""
         await self._check(replace(plan, target=targets[0]))
-        sources: dict[str, tuple[NodeEnd, VolumeReport]] = {}
+        readers: dict[str, NodeEnd] = {}
+        reports: dict[str, VolumeReport] = {}
         for name in plan.volumes:
             call = RelayCall(volume_read=calls.VolumeReadCall(name=name, exact=True))
-            sources[name] = await stack.enter_async_context(self._streams.open(plan.what, plan.source, call))
+            async with AsyncExitStack() as reading:
+                opening = self._streams.open(plan.what, plan.source, call)
+                readers[name], reports[name] = await reading.enter_async_context(opening)
+                if name not in plan.subvolumes:  # a subvolume is only measured
+                    stack.push_async_exit(reading.pop_all())
             listed = await self._listed(name, plan.source)
             if any(actual_state(self._store, plan.source, volume) == DIVERGED for volume in listed):
                 raise self._no_current_copy(plan.source)
-        needed_bytes = min(sum(found.size_bytes for _, found in sources.values()), defaults.SIZE_MAX_BYTES)
+        sizes = {name: found.size_bytes for name, found in reports.items()}
 
-        async def open_target(attempt: AsyncExitStack, plan: Plan) -> list[_Copy]:
-            copies = []
-            for name, (reader, found) in sources.items():
-                # An empty volume is never worth more than old data.
-                there = copy_on(self._store, name, plan.target)
-                is_superseded = there is not None and there.state == SUPERSEDED
-                may_replace = plan.force or name in plan.kept or (is_superseded and not found.is_empty)
-                write = calls.VolumeWriteCall(
-                    name=name, exact=True, replace=may_replace, needed_bytes=needed_bytes, labels=found.labels
+        async def open_target(attempt: AsyncExitStack, plan: Plan) -> _Ends:
+            writes = {name: self._write_call(plan, name, found) for name, found in reports.items()}
+            ends = _Ends(sizes, [], {name: writes.pop(name) for name in plan.subvolumes})
+            if plan.subvolumes:
+                await self._send_ahead(plan, ends)
+            for name, write in writes.items():
+                write.exact = True
+                write.needed_bytes = min(sum(sizes[each] for each in writes), defaults.SIZE_MAX_BYTES)
+                ends.copies.append(
+                    _Copy(name, readers[name], await self._open_writer(attempt, plan, write), sizes[name])
                 )
-                write.keep_as = plan.kept.get(name, "")
-                copies.append(_Copy(name, reader, await self._open_writer(attempt, plan, write), found.size_bytes))
-            return copies
+            return ends
 
         return await self._open_first(stack, [replace(plan, target=target) for target in targets], open_target)
+
+    def _write_call(self, plan: Plan, name: str, found: VolumeReport) -> calls.VolumeWriteCall:
+        there = copy_on(self._store, name, plan.target)
+        is_superseded = there is not None and there.state == SUPERSEDED
+        # An empty volume is never worth more than old data.
+        may_replace = plan.force or name in plan.kept or (is_superseded and not found.is_empty)
+        return calls.VolumeWriteCall(name=name, replace=may_replace, labels=found.labels, keep_as=plan.kept.get(name))
+
+    async def _send_ahead(self, plan: Plan, ends: _Ends) -> None:
+        """Sends snapshots while the users run, until little is left for the time that they are stopped."""
+        node = self._name(plan.target)
+        if problem := pool_problem(self._store.get(Node, plan.target) or Node()):
+            raise FailedPrecondition(plan.what, f"it is on btrfs, and {node} cannot take it: {problem}")
+        for write in ends.writes.values():
+            listed = await self._listed(write.name, plan.target)
+            self._require_replaceable(plan, write, listed, is_empty=all(each.is_empty for each in listed))
+        self._streams.say(f"Sending {', '.join(plan.subvolumes)} to {node}")
+        clock = self._leader.registry.clock
+        for _ in range(_ROUNDS):
+            started_s = clock.monotonic_s()
+            await self._send(plan)
+            if clock.monotonic_s() - started_s < _SHORT_ROUND_S:
+                break
+
+    async def _send(self, plan: Plan) -> VolumeStandby:
+        copies = [copy_on(self._store, name, plan.source) or new_copy(name, plan.source) for name in plan.subvolumes]
+        return await send_snapshot(self._streams, group_of_copies(self._store, copies), plan.target, what=plan.what)
+
+    async def _send_last_snapshot(self, plan: Plan) -> VolumeStandby:
+        """The node is asked about its tasks, because the wait for them also ends if it counts as down for a moment."""
+        for name in plan.subvolumes:
+            if using := [task for found in await self._listed(name, plan.source) for task in found.used_by]:
+                raise FailedPrecondition(plan.what, f"{', '.join(using)} has not stopped", "repeat the command")
+        return await self._send(plan)
 
     async def _copy(self, plan: Plan, copy: _Copy) -> int:
         """Copies a volume to the target's staging directory, verifies it there, and returns its size."""

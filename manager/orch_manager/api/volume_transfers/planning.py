@@ -14,6 +14,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import member_examples
+from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     copy_on,
@@ -34,9 +35,10 @@ from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
 from orch_model.volumes.copies import keep_refusal, must_keep, name_before_restore
 from orch_model.volumes.drivers import file_system_of
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeTransfer
-from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeStandby
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
 from orch_support.text import first_few
@@ -61,6 +63,10 @@ class Plan:
     backup_time_unix_ms: int = 0
     #: Only for a failover: the standby's snapshot, which replaces the copies.
     snapshot_id: str = ""
+    #: The volumes that the target makes from a snapshot.
+    subvolumes: tuple[str, ...] = ()
+    #: Only for a move of subvolumes: that snapshot. The source has it too, so it becomes their standby.
+    last_snapshot: VolumeStandby | None = None
     #: For each volume whose data on the target is kept, the new volume that gets it. Empty if it has no files.
     kept: Mapping[str, str] = field(default_factory=dict)
     #: The volumes of a restored group that the source does not have. Their records there only carry the hold.
@@ -280,7 +286,7 @@ def _with_stable_placement(reader: StoreReader, tasks: Iterable[Task]) -> list[T
 def suitable_targets(
     reader: StoreReader, what: str, volumes: Collection[str], source: str, avoided: Collection[str] = ()
 ) -> list[str]:
-    """Returns the nodes that could take a node's copies and their users, the least busy first.
+    """Returns the nodes that could take a node's copies and their users, that of their standby or the least busy first.
 
     Without a source, the users are the services that mount the volumes. `avoided` has the IDs of nodes that are
     about to be drained.
@@ -292,6 +298,7 @@ def suitable_targets(
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
+    needs_pool = any(is_on_btrfs(policies_of(reader, volume)) for volume in volumes)
     found = []
     for_stable = []
     obstacles = []
@@ -305,6 +312,8 @@ def suitable_targets(
             obstacles.append(_Rejection(1, f"{name} has a copy of its own", "add a node"))
         elif kept := next((copy for copy in copies if copy and must_keep(copy.state)), None):
             obstacles.append(_Rejection(0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
+        elif needs_pool and (problem := pool_problem(info.node)):
+            obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))
         elif obstacle := _obstacle(tasks, info):
             if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
                 for_stable.append((info.total, name, info.node.id))
@@ -322,7 +331,8 @@ def suitable_targets(
         raise FailedPrecondition(
             what, f"no node can take it: {why}", obstacles[0].advice if obstacles else "add a node"
         )
-    return [node_id for *_, node_id in sorted(found)]
+    standbys = {(copy_on(reader, volume, source) or VolumeCopy()).standby.node_id for volume in volumes}
+    return sorted((node_id for *_, node_id in sorted(found)), key=lambda node_id: node_id not in standbys)
 
 
 def check_default_target(reader: StoreReader, plan: Plan) -> None:

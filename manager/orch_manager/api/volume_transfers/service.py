@@ -12,6 +12,7 @@ from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
+from orch_manager.api.volume_transfers.shutdowns import hand_over_volumes
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
@@ -73,6 +74,10 @@ class VolumeTransferApi:
             raise InvalidArgument("cannot plan the transfer", "only a restore and a failover have a plan")
         dry_run = RestoreDryRun if request.kind == request.KIND_RESTORE else FailoverDryRun
         return await dry_run(self._parts, TransferStreams(self.registry, self.broker), request).plan()
+
+    async def hand_over(self, node_id: str) -> list[str]:
+        """See `hand_over_volumes`."""
+        return await hand_over_volumes(self._parts, node_id)
 
     async def serve(self, context: Any) -> AsyncGenerator[RelayOutput]:
         """Runs the transfer that the first message describes."""

@@ -209,15 +209,21 @@ class Transfer(ABC):
         async with AsyncExitStack() as attempt:
             opening = self._streams.open(plan.what, plan.target, RelayCall(volume_write=call))
             writer, present = await attempt.enter_async_context(opening)
-            if call.name not in plan.kept:
-                listed = await self._listed(call.name, plan.target)
-                require_deletable(self._store, plan.what, call.name, plan.target, listed)
-            if not present.is_empty and not call.replace:
-                raise FailedPrecondition(plan.what, f"the copy of {call.name} on {node} is not empty", FORCE_ADVICE)
+            listed = await self._listed(call.name, plan.target)
+            self._require_replaceable(plan, call, listed, is_empty=present.is_empty)
             stack.push_async_exit(attempt.pop_all())
         if not present.is_empty and not plan.force and not call.keep_as:
             self._streams.say(f"The superseded copy of {call.name} on {node} is replaced once the new one is verified.")
         return writer
+
+    def _require_replaceable(
+        self, plan: Plan, call: calls.VolumeWriteCall, listed: Sequence[calls.LocalVolume], *, is_empty: bool
+    ) -> None:
+        if call.name not in plan.kept:
+            require_deletable(self._store, plan.what, call.name, plan.target, listed)
+        if not is_empty and not call.replace:
+            why = f"the copy of {call.name} on {self._name(plan.target)} is not empty"
+            raise FailedPrecondition(plan.what, why, FORCE_ADVICE)
 
     async def _stop_users(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
         """Holds the copies, and waits until no program on a reachable node has them mounted."""

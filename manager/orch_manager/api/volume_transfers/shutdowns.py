@@ -1,0 +1,109 @@
+"""Brings standbys up to date for a node that has stopped its tasks, and is about to shut down."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+from typing import Final
+
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.failovers import fail_over
+from orch_manager.api.volume_transfers.transfer import LeaderParts
+from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.standbys.groups import StandbyGroup, group_of, record_standby
+from orch_manager.standbys.sending import send_snapshot
+from orch_manager.state.protection import policies_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_proto import defaults
+from orch_proto.node_pb2 import NodeCall, VolumeListCall
+from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
+from orch_rpc.errors import FailedPrecondition, OrchError
+from orch_support import loggers
+from orch_support.cancellation import CancellationGuard, TaskGroup
+
+_log = loggers.get("volumes")
+#: A large group must not use up the time of the others, and a node has few slots for transfers.
+_GROUPS_AT_ONCE: Final = 2
+
+
+async def hand_over_volumes(parts: LeaderParts, node_id: str) -> list[str]:
+    """Sends a last snapshot of each group on a node, and moves those with `failover`. Returns what has failed.
+
+    Raises:
+        OrchError: this manager does not lead, or the node is not shutting down.
+    """
+    what = "cannot send the last snapshots"
+    store = parts.registry.store
+    if not parts.registry.is_leader:
+        raise LeaderRequired(what)
+    with translate_errors(what):
+        await store.read_barrier()
+    if not _is_stopping(store, node_id):
+        raise FailedPrecondition(what, "the node has not announced a shutdown")
+    slots = asyncio.Semaphore(_GROUPS_AT_ONCE)
+    failures: list[str] = []
+
+    async def hand_over(group: StandbyGroup) -> None:
+        try:
+            with CancellationGuard():
+                async with slots, asyncio.timeout(defaults.SHUTDOWN_SNAPSHOTS_MS / 1000):
+                    await _hand_over(parts, group)
+        except (OrchError, TimeoutError) as error:
+            _log.warning("volume.handover_failed", volumes=list(group.volumes), reason=error)
+            failures.append(str(error) or f"the last snapshot of {', '.join(group.volumes)} took too long")
+
+    async with TaskGroup() as tasks:
+        for group in await store.read_in_thread("", lambda: _groups_on(store, node_id)):
+            tasks.create_task(hand_over(group), name="volume-handover")
+    return failures
+
+
+def _groups_on(reader: StoreReader, node_id: str) -> list[StandbyGroup]:
+    groups = {}
+    for copy in reader.find(VolumeCopy, node_id=node_id):
+        if copy.standby.node_id:
+            with suppress(FailedPrecondition):  # it no longer asks for a standby
+                group = group_of(reader, copy.volume)
+                groups[group.volumes] = group
+    return [group for group in groups.values() if group.node_id == node_id and group.standby.node_id]
+
+
+async def _hand_over(parts: LeaderParts, group: StandbyGroup) -> None:
+    """The snapshot comes first, so that a move that is refused or interrupted still leaves nothing to lose."""
+    store = parts.registry.store
+    streams = TransferStreams(parts.registry, parts.broker)
+    what = f"cannot send the last snapshot of {', '.join(group.volumes)}"
+    standby = VolumeStandby()
+
+    async def send() -> None:
+        is_unused = await _is_unused(parts, group)
+        standby.CopyFrom(await send_snapshot(streams, group, group.standby.node_id, what=what))
+        standby.is_final = is_unused
+
+    def record(transaction: Transaction) -> None:
+        standby.is_final &= _is_stopping(transaction, group.node_id)
+        record_standby(transaction, group, standby)
+
+    async with parts.snapshot_locks.hold(what, group.volumes):
+        async with aclosing(streams.run(send())) as outputs:
+            async for _ in outputs:
+                pass
+        with translate_errors(what):
+            await store.update(record, reason="last snapshot")
+    if standby.is_final and all(policies_of(store, volume).HasField("failover") for volume in group.volumes):
+        await fail_over(parts, group.volumes[0], snapshot_id=standby.snapshot_id)
+
+
+async def _is_unused(parts: LeaderParts, group: StandbyGroup) -> bool:
+    """Returns whether both the record and the node say that no task has the volumes mounted."""
+    if planning.users(parts.registry.store, group.volumes, group.node_id):
+        return False
+    result = await parts.node_calls.ask(group.node_id, NodeCall(volume_list=VolumeListCall()))
+    unused = {volume.name for volume in result.volume_list.volumes if not volume.used_by}
+    return unused.issuperset(group.volumes)
+
+
+def _is_stopping(reader: StoreReader, node_id: str) -> bool:
+    return bool((reader.get(Node, node_id) or Node()).description.stop_reason)
