@@ -132,8 +132,10 @@ class Move(Transfer):
     async def _subvolumes(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
         """Returns the volumes that travel as snapshots. The others are packed while their users are stopped."""
         wanted = [name for name in volumes if is_on_btrfs(policies_of(self._store, name))]
+        if not wanted:
+            return ()
         await self._streams.wait_for(source)
-        if wanted and not node_is_up(self._store.get(Node, source)):
+        if not node_is_up(self._store.get(Node, source)):
             advice = f"repeat the command when it is ready; to go on from a standby: orch volume failover {wanted[0]}"
             raise Unavailable(self._what, f"node {self._name(source)} is down", advice)
         return tuple(
