@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs orch on this host in /opt/orch, with its systemd unit, its accounts, HAProxy, restic, rsync, shell completion and a man page.
+# Installs orch on this host in /opt/orch, with its systemd unit, its accounts, HAProxy, restic, rsync, btrfs-progs,
+# shell completion and a man page.
 #
 #   deploy/install.sh                 install or upgrade, and start the node daemon
 #   deploy/install.sh --no-start      install or upgrade only

@@ -22,7 +22,7 @@ venv=${ORCH_VENV:-.venv}
 # Each entry is WHAT:PACKAGE, where WHAT is a command, a library or a pattern of files that the Debian package provides.
 node_needs=(
   ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/etc/ssl/certs/ca-*.crt:ca-certificates' haproxy:haproxy
-  mkfs.ext4:e2fsprogs libnftables.so.1:libnftables1 restic:restic rsync:rsync ssh:openssh-client
+  mkfs.ext4:e2fsprogs libnftables.so.1:libnftables1 restic:restic rsync:rsync mkfs.btrfs:btrfs-progs ssh:openssh-client
 )
 # compose-examples/ builds its images from these. redis-tools contains the Redis server, but no service that starts it.
 example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools curl:curl)

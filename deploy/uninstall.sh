@@ -120,6 +120,10 @@ remove_kernel_state() {
     target=$(printf '%b' "$target")
     case "$target" in /run/orch | /run/orch/* | "$state"/*/*) umount --lazy "$target" || ! mountpoint -q "$target" ;; esac
   done
+  # The loop device of a pool file refuses discards, so nothing else should get it.
+  if [ -e "$state/volumes/.pool.img" ]; then
+    /opt/orch/venv/bin/python -I -c 'from orch_support import loop_devices; loop_devices.remove_unused()' 2>/dev/null || true
+  fi
   for link in /sys/class/net/*; do
     if [[ ${link##*/} == orn-* ]] || grep -qsx 'orch' "$link/ifalias"; then ip link delete "${link##*/}" 2>/dev/null || true; fi
   done
@@ -171,5 +175,6 @@ fi
 if [ -d "$state" ]; then
   echo "Its volumes, images and cluster state are in $state, where a new installation finds them."
   echo "To delete them: sudo rm -rf --one-file-system $state"
+  if [ -L "$state/volumes/.pool" ]; then echo "Its volumes on btrfs are in $(readlink "$state/volumes/.pool")."; fi
   echo 'If the node is still in a cluster and will not return, remove it on a manager with: orch node rm NODE'
 fi

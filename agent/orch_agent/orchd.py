@@ -217,7 +217,9 @@ class Orchd:
                 membership = structs.replace(initial, managers=joined.managers)
             if has_new_id:
                 # The cluster has no record of this host's volumes, and may have replaced them while it was away.
-                await asyncio.to_thread(lambda: VolumeStore(self._options.state_dir / "volumes").keep_all())
+                await asyncio.to_thread(
+                    lambda: VolumeStore(self._options.state_dir / "volumes", self._options.pool).keep_all()
+                )
             if cert_file := request.datastore_cert_file:
                 membership = structs.replace(
                     membership, datastore_cert_file=cert_file, datastore_key_file=request.datastore_key_file

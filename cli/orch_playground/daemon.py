@@ -12,13 +12,14 @@ from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
 from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF, LOCAL_CLIENTS_VARIABLE
-from orch_model.shortages import IGNORED_DISK_VARIABLE
+from orch_model.shortages import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
 from orch_playground import etcd, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
 from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2
 
+_POOL_HEADROOM_BYTES: Final = 512 << 20
 _START_TIMEOUT_S: Final = 30.0
 _CALL_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.02
@@ -48,6 +49,7 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
     environment = {**os.environ, ACME_DIRECTORY_VARIABLE: ACME_OFF}  # also for a cluster that is created later
     environment.setdefault(LOCAL_CLIENTS_VARIABLE, str(playground.layout.gateway))
     environment.setdefault(IGNORED_DISK_VARIABLE, str(node.state_dir.parent))  # it has the shared images
+    environment.setdefault(POOL_HEADROOM_VARIABLE, str(_POOL_HEADROOM_BYTES))
     with node.log_file.open("ab") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment, start_new_session=True

@@ -10,6 +10,7 @@ import os
 import shutil
 import struct
 import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -17,12 +18,16 @@ from orch import OrchError
 from orch_playground import tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import wait_until
+from orch_support import loop_devices
 
 if sys.platform != "win32":
     import fcntl
 
 _MAX_BYTES: Final = 64 << 30
 _RELEASE_TIMEOUT_S: Final = 2.0
+_POOL: Final = "volumes/.pool"
+_POOL_FILE: Final = "volumes/.pool.img"
+_POOL_RELEASE_TIMEOUT_S: Final = 10.0
 # include/uapi/linux/ext4.h
 _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH: Final = 2
@@ -82,8 +87,25 @@ def drop_unsynced_data(node: NodeLayout) -> None:
 
 def sync(node: NodeLayout) -> None:
     """Writes everything to the node's disk, as an orderly shutdown does."""
-    if node.state_dir.is_mount():
-        tools.attempt("sync", "--file-system", str(node.state_dir))
+    for point in (node.state_dir / _POOL, node.state_dir):
+        if point.is_mount():
+            tools.attempt("sync", "--file-system", str(point))
+
+
+@contextlib.contextmanager
+def removing_pool_devices(nodes: Iterable[NodeLayout]) -> Iterator[None]:
+    """Removes the loop devices of the nodes' btrfs pools, after the block has unmounted them."""
+    files = (node.state_dir / _POOL_FILE for node in nodes)
+    names = {
+        device.name for file in files for device in Path("/sys/block").glob("loop*") if _is_backed_by(file, device)
+    }
+
+    def remove() -> bool:
+        loop_devices.remove_unused()
+        return not any(Path("/sys/block", name).exists() for name in names)
+
+    yield
+    wait_until(remove, _POOL_RELEASE_TIMEOUT_S)
 
 
 def remount(node: NodeLayout) -> None:
@@ -107,6 +129,13 @@ def remount(node: NodeLayout) -> None:
 
 def _is_attached(node: NodeLayout) -> bool:
     return any(_is_disk_of(node, device) for device in Path("/sys/block").glob("loop*"))
+
+
+def _is_backed_by(file: Path, device: Path) -> bool:
+    try:
+        return (device / "loop/backing_file").read_bytes() == os.fsencode(os.path.realpath(file)) + b"\n"
+    except OSError:
+        return False
 
 
 def _is_disk_of(node: NodeLayout, device: Path) -> bool:

@@ -149,11 +149,12 @@ def down(name: str) -> bool:
     host_process.stop_all(layout)
     power.kill_processes(layout.hosts)
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
-    for node in layout.hosts:
-        disk.drop_unsynced_data(node)  # avoids flushing data that is about to be deleted
-    stuck = [str(path) for path in cleanup.remove_cgroups(layout.cgroup_root)]
-    network.remove(layout)
-    stuck += cleanup.remove_directories(layout.run_root, layout.state_root)
+    with disk.removing_pool_devices(layout.hosts):
+        for node in layout.hosts:
+            disk.drop_unsynced_data(node)  # avoids flushing data that is about to be deleted
+        stuck = [str(path) for path in cleanup.remove_cgroups(layout.cgroup_root)]
+        network.remove(layout)
+        stuck += cleanup.remove_directories(layout.run_root, layout.state_root)
     if stuck:
         raise Internal(
             f"cannot remove all of playground {name}",

@@ -162,6 +162,12 @@ def power_off(node: NodeLayout) -> None:
         FailedPrecondition: A process cannot be killed.
         Internal: Cleanup failed.
     """
+    with disk.removing_pool_devices([node]):
+        _cut_power(node)
+        disk.remount(node)
+
+
+def _cut_power(node: NodeLayout) -> None:
     # Stop first, so that no process reacts to the dead disk. Kill last, because unmounting an overlay syncs the disk.
     for identity in processes_of([node]):
         identity.send(signal.SIGSTOP)
@@ -178,7 +184,6 @@ def power_off(node: NodeLayout) -> None:
             "stop whatever is using it, then retry",
         )
     node.daemon_file.unlink(missing_ok=True)
-    disk.remount(node)
 
 
 def kill_processes(nodes: Iterable[NodeLayout]) -> None:

@@ -7,13 +7,16 @@ devices have numbers of their own, and are removed once they are unused. All fun
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
+
+if sys.platform != "win32":  # the client imports the playground everywhere
+    import fcntl
 
 CONTROL: Final = Path("/dev/loop-control")
 #: The kernel hands out the lowest free numbers. These are valid even with 256 partitions for each device.

@@ -758,6 +758,7 @@ class TaskStatus(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     HAS_ANONYMOUS_VOLUME_FIELD_NUMBER: _builtins.int
+    SUBVOLUMES_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -792,6 +793,10 @@ class TaskStatus(_message.Message):
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortStatus]: ...
     @_builtins.property
     def limits(self) -> Global___LimitsStatus: ...
+    @_builtins.property
+    def subvolumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes of the prepared task that are in its node's pool. A new copy's record gets its form from them."""
+
     def __init__(
         self,
         *,
@@ -812,10 +817,11 @@ class TaskStatus(_message.Message):
         output: _builtins.str = ...,
         image_id: _builtins.str = ...,
         has_anonymous_volume: _builtins.bool = ...,
+        subvolumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015
@@ -2500,6 +2506,7 @@ class Capacity(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
     FREE_FIELD_NUMBER: _builtins.int
+    CANNOT_GROW_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """"space", "inodes" or "memory" """
     path: _builtins.str
@@ -2507,6 +2514,8 @@ class Capacity(_message.Message):
     used: _builtins.int
     """In bytes or inodes. What is reserved for root counts as neither."""
     free: _builtins.int
+    cannot_grow: _builtins.bool
+    """It is a pool file that needs more space, and cannot get it."""
     def __init__(
         self,
         *,
@@ -2514,10 +2523,11 @@ class Capacity(_message.Message):
         path: _builtins.str = ...,
         used: _builtins.int = ...,
         free: _builtins.int = ...,
+        cannot_grow: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["free", b"free", "path", b"path", "resource", b"resource", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_grow", b"cannot_grow", "free", b"free", "path", b"path", "resource", b"resource", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -82,6 +82,7 @@ from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
+from orch_agent.volumes.btrfs.monitor import PoolMonitor
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
@@ -102,7 +103,7 @@ from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
-from orch_proto.types_pb2 import TaskStatus
+from orch_proto.types_pb2 import Capacity, TaskStatus
 from orch_rpc.metrics_server import serve_metrics
 from orch_runtime import names as runtime_names
 from orch_support import loggers
@@ -169,6 +170,7 @@ class Agent:
         self._usage = UsageRecorder(
             self._runtime, self._worker.controllers, options.state_dir / "usage", self._traffic.take_counts
         )
+        self._pool_monitor = PoolMonitor(self._volumes, self._in_use.mounting_tasks)
         self._shortages = self._create_shortage_monitor()
         self._relay = self._create_relay(context)
         self._calls = self._create_call_handler()
@@ -208,7 +210,7 @@ class Agent:
         self._uploads = self._options.state_dir / "uploads"
         files.remove_tree(self._uploads)  # Left over from interrupted uploads.
         self._snapshots = Snapshots(self._options.state_dir / "snapshots")
-        self._volumes = VolumeStore(self._options.state_dir / "volumes")
+        self._volumes = VolumeStore(self._options.state_dir / "volumes", self._options.pool)
         self._containers = KeptContainers(self._options.state_dir / "containers")
         self._mount_points = MountPoints(self._options.run_dir / "mounts")
         self._in_use = InUse(self._node, lambda: self._worker, self._containers, self._mount_points)
@@ -358,11 +360,16 @@ class Agent:
     def _create_shortage_monitor(self) -> ShortageMonitor:
         state_dir = self._options.state_dir
         cgroups = memory_cgroups(self._options.cgroup_parent)
+
+        def read() -> list[Capacity]:
+            disks = read_disks(state_dir, self._options.ignored_disk)
+            for disk in disks:
+                disk.cannot_grow = disk.path == str(self._volumes.pool.path) and bool(self._volumes.pool.growth_problem)
+            return [*disks, read_memory(cgroups)]
+
         return ShortageMonitor(
             self._options.run_dir / "shortages",
-            lambda: asyncio.to_thread(
-                lambda: [*read_disks(state_dir, self._options.ignored_disk), read_memory(cgroups)]
-            ),
+            lambda: asyncio.to_thread(read),
             ConsumerFinder(state_dir, self._images, self._runtime, self._worker.controllers).find,
         )
 
@@ -431,6 +438,7 @@ class Agent:
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
                 group.create_task(self._shortages.run(self._session.resend_description))
+                group.create_task(self._pool_monitor.run(self._session.resend_description))
                 group.create_task(self._network.run())
                 access_log = AccessLog(self._options.state_dir / "access.log", self._assigned_objects)
                 self._ingress.observers.on_access = access_log.add
@@ -527,6 +535,14 @@ class Agent:
                 notes.append(f"{link.name}: {error}")
         return notes
 
+    async def release_pool(self) -> list[str]:
+        """Unmounts the pool file, whose volumes stay. Returns any errors."""
+        try:
+            await asyncio.to_thread(self._volumes.pool.release)
+        except OSError as error:
+            return [f"cannot unmount {self._volumes.pool.path}: {error}"]
+        return []
+
     # ---- session handler ---------------------------------------------------------------------------
 
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
@@ -607,7 +623,7 @@ class Agent:
             route_problem=self._ingress.problem,
             cdi=self._preparer.cdi.catalogue,
         )
-        description.btrfs_problem = self._volumes.pool.problem()
+        description.btrfs_problem = self._pool_monitor.problem
         description.shortages.extend(self._shortages.shortages)
         for shortage in description.shortages:
             shortage.blocks_tasks = self._health.is_unusable(shortage.capacity.path)

@@ -246,6 +246,7 @@ class ClusterNode:
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
+        notes += await self.agent.release_pool()
         if is_last_manager:
             notes += await erase_state(self._options.state_dir)
         obsolete = ["manager", "uploads", "finished-jobs", "usage"]

@@ -20,11 +20,12 @@ from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.logs.log_retention import Retention
 from orch_agent.rootless import directories
+from orch_agent.volumes.btrfs.pool import PoolOptions
 from orch_model.access import privileges
 from orch_model.cluster_settings import LOCAL_CLIENTS_VARIABLE
 from orch_model.compatibility import USERNS_POLICY
 from orch_model.generic_resources import parse_offers
-from orch_model.shortages import IGNORED_DISK_VARIABLE
+from orch_model.shortages import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
 from orch_network.protocol import ForwardingMode
 from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource
@@ -34,6 +35,7 @@ from orch_runtime.names import SCOPE_VARIABLE
 from orch_support.units import format_duration_ms, format_size_bytes, parse_duration_ms, parse_size_bytes
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
+BTRFS_DIR_VARIABLE = "ORCHD_BTRFS_DIR"
 CDI_DIRS_VARIABLE = "ORCHD_CDI_DIRS"
 DENY_VARIABLE = "ORCHD_DENY"
 DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
@@ -71,6 +73,7 @@ class DaemonOptions:
     log_retention: Retention = field(default_factory=Retention)
     #: A path on a file system that is never a shortage.
     ignored_disk: str = ""
+    pool: PoolOptions = field(default_factory=PoolOptions)
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
@@ -261,6 +264,14 @@ def _parser() -> argparse.ArgumentParser:
         default=None,
         help="tmpfs directory for sockets and task records (/run/orch; $XDG_RUNTIME_DIR/orch)",
     )
+    parser.add_argument(
+        "--btrfs-dir",
+        type=lambda text: Path(text).absolute(),
+        default=os.environ.get(BTRFS_DIR_VARIABLE) or None,
+        metavar="DIR",
+        help="a directory on btrfs for volumes with snapshots or a standby (default: a file in the state directory); "
+        f"also set by {BTRFS_DIR_VARIABLE}",
+    )
     unit = os.environ.get(SCOPE_VARIABLE)
     scope = ContainerScope(unit) if unit else None
     parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
@@ -362,6 +373,8 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if allowed:
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")
+    headroom_bytes = int(os.environ.get(POOL_HEADROOM_VARIABLE) or defaults.POOL_HEADROOM_BYTES)
+    values["pool"] = PoolOptions(values.pop("btrfs_dir"), headroom_bytes)
     values["page"] = _page_options(parser, values)
     values["log_retention"] = Retention(values.pop("keep_logs"), values.pop("keep_logs_size"))
     as_root = os.geteuid() == 0

@@ -13,7 +13,7 @@ from orch_runtime.cgroups import read_cgroup_mounts
 from orch_runtime.cgroups.interface import read_number, read_table
 
 #: The parts of the state directory that may each be on a file system of their own.
-_DIRECTORIES: Final = ("", "volumes", "images", "snapshots", "logs", "manager")
+_DIRECTORIES: Final = ("", "volumes", "volumes/.pool", "images", "snapshots", "logs", "manager")
 #: For cgroup v2 and v1: the files with the limit and the usage, and the entries of memory.stat that count caches.
 _CGROUP_FILES: Final = (
     ("memory.max", "memory.current", ("active_file", "inactive_file", "slab_reclaimable")),

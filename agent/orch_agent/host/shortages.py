@@ -86,9 +86,7 @@ class ShortageMonitor:
         self._alarms = {
             key: _after(self._alarms.get(key, Alarm()), reading, now_s) for key, reading in readings.items()
         }
-        self._readings |= {
-            key: each for key, each in readings.items() if used_percent(each) >= defaults.SHORTAGE_END_PERCENT
-        }
+        self._readings |= {key: each for key, each in readings.items() if _is_high(each, defaults.SHORTAGE_END_PERCENT)}
         raised = {key for key, alarm in self._alarms.items() if alarm.is_raised}
         for key in raised.symmetric_difference(self._shortages):
             resource, path = key
@@ -128,7 +126,7 @@ class ShortageMonitor:
     def _has_moved(self, key: _Key) -> bool:
         now, reported = self._readings[key], self._shortages[key].capacity
         is_marked = abs(used_percent(now) - used_percent(reported)) >= _MARKED_CHANGE
-        return is_marked or is_full_disk(now) != is_full_disk(reported)
+        return is_marked or now.cannot_grow != reported.cannot_grow or is_full_disk(now) != is_full_disk(reported)
 
     def _publish(self, on_change: Callable[[], None]) -> None:
         with suppress(OSError):  # the next orchd then judges anew
@@ -140,7 +138,11 @@ def _after(alarm: Alarm, reading: Capacity, now_s: float) -> Alarm:
     percent, duration_ms = defaults.SHORTAGE_PERCENT, defaults.SHORTAGE_MS
     if alarm.is_raised:
         percent, duration_ms = defaults.SHORTAGE_END_PERCENT, defaults.SHORTAGE_END_MS
-    return alarm.after(now_s, is_bad=used_percent(reading) >= percent, duration_s=duration_ms / 1000)
+    return alarm.after(now_s, is_bad=_is_high(reading, percent), duration_s=duration_ms / 1000)
+
+
+def _is_high(reading: Capacity, percent: int) -> bool:
+    return reading.cannot_grow or used_percent(reading) >= percent
 
 
 def _key(capacity: Capacity) -> _Key:

@@ -16,6 +16,7 @@ from typing import Final
 
 from orch_agent.runtime import Runtime
 from orch_agent.task.controller import TaskController
+from orch_agent.volumes.btrfs.pool import POOL, POOL_FILE
 from orch_builder.cache.build_cache import BuildCache
 from orch_images.layers.size_limit import TooDeepError, walk
 from orch_images.store import ImageStore
@@ -68,7 +69,7 @@ def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop
     for entries in (defaults.SHORTAGE_FILES // 5, defaults.SHORTAGE_FILES * 4 // 5):
         waiting, unfinished = unfinished, []
         for path in waiting:
-            amounts[path], is_complete = _measure(path, device, capacity, entries // len(waiting), stop)
+            amounts[path], is_complete = _measure(path, capacity, entries // len(waiting), stop)
             if not is_complete:
                 unfinished.append(path)
     found = {(kind, name): Consumer(kind=kind, name=name) for kind, name in trees.values()}
@@ -79,7 +80,14 @@ def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop
     consumers = list(found.values())
     if capacity.resource == "space" and images.root in trees:
         consumers.append(_split_off_cache(found["images", ""], images))
-    return _with_rest(consumers, capacity, "uncounted" if unfinished else "files")
+    rest = "files"
+    pool_file = state_dir / "volumes" / POOL_FILE
+    if capacity.resource == "space" and pool_file.exists():
+        if Path(capacity.path).name == POOL:
+            rest = "snapshots"
+        elif pool_file.stat().st_dev == device:
+            consumers.append(Consumer(kind="pool", amount=pool_file.stat().st_blocks * _BLOCK_BYTES))
+    return _with_rest(consumers, capacity, "uncounted" if unfinished else rest)
 
 
 def _trees(state_dir: Path, device: int) -> Iterator[tuple[Path, tuple[str, str]]]:
@@ -87,6 +95,9 @@ def _trees(state_dir: Path, device: int) -> Iterator[tuple[Path, tuple[str, str]
     volumes = state_dir / "volumes"
     for path in (*state_dir.iterdir(), *volumes.glob("*")):
         with suppress(OSError):  # removed meanwhile
+            if path.parent == volumes and (path / "_data").is_symlink() and (volumes / POOL).stat().st_dev == device:
+                yield path / "_data", ("state", "") if path.name.startswith(".") else ("volume", path.name)
+                continue
             if path == volumes or not path.is_dir() or path.stat().st_dev != device:
                 continue
             if path.parent == volumes and not path.name.startswith("."):
@@ -95,11 +106,15 @@ def _trees(state_dir: Path, device: int) -> Iterator[tuple[Path, tuple[str, str]
                 yield path, (_KINDS.get(path.name, "state"), "")
 
 
-def _measure(path: Path, device: int, capacity: Capacity, entries: int, stop: threading.Event) -> tuple[int, bool]:
+def _measure(path: Path, capacity: Capacity, entries: int, stop: threading.Event) -> tuple[int, bool]:
     """Returns what the first entries of a tree use, and whether they were all."""
     counts_inodes = capacity.resource == "inodes"
     total = 0.0
     is_complete = False
+    try:
+        device = path.stat().st_dev  # each subvolume has its own
+    except OSError:  # removed meanwhile
+        return 0, True
     with suppress(TooDeepError), closing(walk(os.path.realpath(path), device=device)) as statuses:
         for status in islice(statuses, entries):
             if stop.is_set():

@@ -58,7 +58,8 @@ class VolumeCalls:
             raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
         if call.is_expected:  # an empty volume would hide that the data is lost
             self._store.require(call.name, None, self._node().hostname)
-        return self._local_volume(self._store.ensure(call.name, labels=call.labels))
+        as_subvolume = call.as_subvolume and not self._store.pool.problem()
+        return self._local_volume(self._store.ensure(call.name, labels=call.labels, as_subvolume=as_subvolume))
 
     def _prune(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:
         """Removes the selected volumes that nothing uses."""

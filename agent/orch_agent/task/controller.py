@@ -330,6 +330,7 @@ class TaskController:
         if is_standalone(self.task):
             self.status.image_id = prepared.image_id
         self.status.has_anonymous_volume = any(map(creator_key, prepared.volumes.values()))
+        self.status.subvolumes[:] = prepared.subvolumes
         return prepared
 
     async def _start(self) -> None:

@@ -7,7 +7,7 @@ restart.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -60,6 +60,8 @@ class PreparedTask:
     stop_grace_s: float
     #: The names of its volumes, by path.
     volumes: Mapping[str, str] = field(default_factory=dict)
+    #: Those of them that are in the node's pool.
+    subvolumes: Sequence[str] = ()
     #: The hooks of its devices that run on the node, by name.
     node_hooks: Mapping[str, list[Any]] = field(default_factory=dict)
 
@@ -246,9 +248,11 @@ class TaskPreparer:
             config.apparmor_profile = prepared_files.apparmor_profile
             if problem := hostname_problem(config.hostname):
                 raise TaskFailure(f"{problem}: set a shorter hostname", types.FAILURE_REASON_START)
+        volumes = volumes_by_target(task, image.volumes, self.node())
         return PreparedTask(
             image_id=prepared_files.image.id,
-            volumes=volumes_by_target(task, image.volumes, self.node()),
+            volumes=volumes,
+            subvolumes=sorted(filter(self._storage.volumes.is_subvolume, set(volumes.values()))),
             request=ContainerRequest(
                 config=config,
                 rootfs=prepared_files.rootfs,

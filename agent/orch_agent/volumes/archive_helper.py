@@ -40,6 +40,7 @@ class Unpack(Message, frozen=True):
 
     directory: str
     exact: bool
+    can_grow: bool = False
 
 
 class Proceed(Message, frozen=True):
@@ -97,7 +98,7 @@ def _pack(request: Pack, agent: AgentChannel) -> Report:
 def _unpack(request: Unpack, agent: AgentChannel) -> Report:
     copied = _Meter(agent, "PHASE_COPYING")
     with open(0, "rb", buffering=0) as source:
-        unpacking.unpack(source, request.directory, exact=request.exact, on_data=copied.add)
+        unpacking.unpack(source, request.directory, exact=request.exact, on_data=copied.add, can_grow=request.can_grow)
     files.sync_tree(Path(request.directory))
     fingerprint = ""
     if request.exact:

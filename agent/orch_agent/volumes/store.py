@@ -199,6 +199,10 @@ class VolumeStore:
         """Returns whether a volume is marked as one that must be kept."""
         return bool(VOLUME_NAME.match(name)) and (self._directory(name) / _KEPT).exists()
 
+    def is_subvolume(self, name: str) -> bool:
+        """Returns whether a volume exists, and its data belongs to the pool."""
+        return bool(VOLUME_NAME.match(name)) and self.pool.data_of(self._directory(name) / _DATA) is not None
+
     def note_removal(self, name: str) -> None:
         """Remembers that a user removed a volume without a manager, so that it does not count as lost."""
         with files.locked(self._root / ".lock"):
@@ -292,7 +296,7 @@ class VolumeStore:
             os.scandir(self._directory(name) / _DATA) as children,
         ):
             return next(children, None) is None
-        return self.pool.data_of(self._directory(name) / _DATA) is None
+        return not self.is_subvolume(name)
 
     def is_being_populated(self, name: str) -> bool:
         """Returns whether a volume has only a part of its image's files so far."""
@@ -386,7 +390,7 @@ class VolumeStore:
             files.remove_tree(staging)
 
     def _require_pool(self, name: str) -> None:
-        if self.pool.data_of(self._directory(name) / _DATA) and self.pool.exists() and not self.pool.mount():
+        if self.is_subvolume(name) and self.pool.exists() and not self.pool.mount():
             raise VolumeError(f"the data of volume {name} is missing from its node", self.pool.problem())
 
     def _refuse_mounts(self, directory: Path) -> None:

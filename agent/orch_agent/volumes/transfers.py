@@ -31,8 +31,7 @@ _EXIT_TIMEOUT_S: Final = 60.0
 _BackupReader = Callable[[BackupSource, Path, calls.ImageTransfer], Coroutine[None, None, calls.VolumeReport]]
 
 
-def _start(work: type[Pack | Unpack], directory: Path, *, exact: bool) -> AbstractAsyncContextManager[HelperProcess]:
-    request = work(os.path.realpath(directory), exact)
+def _start(request: Pack | Unpack) -> AbstractAsyncContextManager[HelperProcess]:
     name = "the process that copies the volume"
     return start_helper(archive_helper.__name__, request, name=name, kill_wait_s=_EXIT_TIMEOUT_S)
 
@@ -102,7 +101,7 @@ class VolumeTransfers:
             if users:
                 raise VolumeInUse(f"{', '.join(users)} has not stopped", "try again")
 
-        async with _start(Pack, Path(volume.path), exact=call.exact) as helper:
+        async with _start(Pack(await asyncio.to_thread(os.path.realpath, volume.path), call.exact)) as helper:
             report = await _next_report(helper, client)
             report.labels.update(volume.labels)
             report.is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
@@ -139,6 +138,7 @@ class VolumeTransfers:
         self._writes[staged] = write
         try:
             await asyncio.to_thread(self._require_room, call, staged)
+            directory = await asyncio.to_thread(staged.resolve)
             ready = calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty))
             if call.snapshot_id:
                 await client.send(ready)
@@ -147,9 +147,10 @@ class VolumeTransfers:
                 await inputs.next("proceed")
             elif call.HasField("backup"):
                 await client.send(ready)
-                await self._restore(call, await asyncio.to_thread(staged.resolve), client, inputs)
+                await self._restore(call, directory, client, inputs)
             else:
-                async with _start(Unpack, staged, exact=call.exact) as helper, first_error_group() as group:
+                can_grow = call.as_subvolume and self._volumes.pool.is_file()
+                async with _start(Unpack(str(directory), call.exact, can_grow)) as helper, first_error_group() as group:
                     await client.send(ready)  # only now, because a move then stops the volume's users
                     group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                     await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))

@@ -74,8 +74,12 @@ def require_space(directory: Path | int, needed_bytes: int) -> None:
         raise NoSpace(f"its disk has {free_mib} MiB left, which is not enough for {needed}", advice) from None
 
 
-def unpack(source: ByteSource, directory: str, *, exact: bool, on_data: Callable[[int], None]) -> None:
+def unpack(
+    source: ByteSource, directory: str, *, exact: bool, on_data: Callable[[int], None], can_grow: bool = False
+) -> None:
     """Unpacks a plain or compressed archive. The other arguments are as in `reading.pack`.
+
+    With `can_grow`, the directory is in a pool file, so a file may be larger than the present free space.
 
     Raises:
         ImageError: the archive is incomplete, malformed or hostile.
@@ -83,12 +87,15 @@ def unpack(source: ByteSource, directory: str, *, exact: bool, on_data: Callable
     """
     with SafeRoot(directory) as root:
         entries = TarStream(open_decompressed(source)[1], _LIMITS, strict=True)
-        _Unpacker(root, entries, on_data, exact=exact).run()
+        _Unpacker(root, entries, on_data, exact=exact, can_grow=can_grow).run()
 
 
 class _Unpacker:
-    def __init__(self, root: SafeRoot, entries: TarStream, on_data: Callable[[int], None], *, exact: bool) -> None:
+    def __init__(
+        self, root: SafeRoot, entries: TarStream, on_data: Callable[[int], None], *, exact: bool, can_grow: bool
+    ) -> None:
         self._root = root
+        self._can_grow = can_grow
         self._entries = entries
         self._on_data = on_data
         self._exact = exact
@@ -192,7 +199,7 @@ class _Unpacker:
 
     def _write(self, entry: TarEntry, descriptor: int) -> None:
         try:
-            if entry.size > _STEP_BYTES:
+            if entry.size > _STEP_BYTES and not self._can_grow:
                 require_space(descriptor, sum(extent.size for extent in entry.extents))
             end = 0
             for offset, data in self._entries.chunks(entry):

@@ -53,6 +53,17 @@ def etcd_problems(datastore: DatastoreInfo) -> Iterator[Diagnosis]:
         yield diagnosis(each.subject, tuple(each.managers), each.what, "", each.advice, is_note=each.note)
 
 
+def btrfs_notes(snapshot: Snapshot) -> Iterator[Diagnosis]:
+    """Yields why some nodes cannot put volumes on btrfs. That is a problem only for the volumes that ask for it."""
+    names: dict[str, list[str]] = {}
+    for node in snapshot.nodes.values():
+        if node.description.btrfs_problem and node.id not in snapshot.down:
+            names.setdefault(node.description.btrfs_problem, []).append(snapshot.node_name(node.id))
+    for problem, nodes in names.items():
+        summary = "cannot hold volumes with snapshots or a standby"
+        yield diagnosis("btrfs", tuple(sorted(nodes, key=natural_key)), summary, problem, is_note=True)
+
+
 def subnet_clashes(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Diagnosis]:
     """Returns a problem for each subnet that overlaps a route of some nodes."""
     routes = nodes_by_route(nodes)

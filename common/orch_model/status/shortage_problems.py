@@ -38,6 +38,12 @@ _WORDINGS: Final = {
     ),
     "logs": _Wording("logs", "Lower `orchd --keep-logs-size` on that host, or enlarge the disk."),
     "state": _Wording("orch's state", "Enlarge the disk. Do not delete files in orch's state directory."),
+    "pool": _Wording(
+        "the btrfs pool", "A pool file never shrinks. Enlarge the disk, or move its volumes to another node."
+    ),
+    "snapshots": _Wording(
+        "snapshots and standbys", "Free some space on the disk that holds the pool file, or enlarge that disk."
+    ),
     "files": _Wording("files outside orch", _SEARCH),
     "uncounted": _Wording("files outside orch or not counted", _SEARCH),
     "service": _Wording(
@@ -94,6 +100,9 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
     elif capacity.resource == "inodes":
         summary = f"has a disk that is nearly out of inodes ({percent} in use)"
         cause = f"{capacity.path} has {left} inodes free"
+    elif capacity.cannot_grow:
+        summary = f"has a btrfs pool that cannot grow ({percent} in use)"
+        cause = f"{capacity.path} has {left} free, and its file gets no more space"
     else:
         summary, cause = f"has a disk that is {percent} full", f"{capacity.path} has {left} free"
     if shortage.consumers:
@@ -102,7 +111,9 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
         cause += ", ".join(_consumer(capacity, each, fallback) for each in shortage.consumers)
     largest = next(iter(shortage.consumers), Consumer())
     wording = _WORDINGS.get(largest.kind, fallback)
-    if _is_hidden(largest):
+    if capacity.cannot_grow:
+        wording = _WORDINGS["snapshots"]
+    elif _is_hidden(largest):
         wording = fallback._replace(advice="Ask an admin to make room on the node.")
     option = "--inodes" if capacity.resource == "inodes" else "-h"
     du = f"du -x -d2 {option} $(stat -c %m {quote(capacity.path)})"

@@ -21,7 +21,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.owners import owner_of_new
-from orch_manager.state.protection import is_volume_protected
+from orch_manager.state.protection import is_volume_protected, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -49,9 +49,10 @@ from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
 from orch_model.volumes.policies import OFF, POLICY_LABELS, slot_patterns
+from orch_model.volumes.protection import is_on_btrfs
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
-from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
@@ -162,7 +163,7 @@ class VolumeCalls:
             case "volume_create":
                 created = [each for each in responses if each.result.HasField("volume_create")]
                 for response in created:
-                    await self._record_creation(call.volume_create, response.node_id)
+                    await self._record_creation(call.volume_create, response.node_id, response.result.volume_create)
                     describe(self._store, response.node_id, response.result.volume_create)
             case "volume_remove":
                 name = call.volume_remove.name
@@ -232,6 +233,7 @@ class VolumeCalls:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
         if POLICY_LABELS.keys() & call.labels.keys():
             await self._record_policies(call)
+        call.as_subvolume = is_on_btrfs(policies_of(self._store, call.name))
         if call.options:
             await self._record_options(call, nodes)
             call.ClearField("options")
@@ -250,12 +252,18 @@ class VolumeCalls:
             why = "a volume with a backup or a standby has one current copy, and that is on another node"
             raise FailedPrecondition(what, why, f"move it instead: orch volume move {name} NODE")
 
-    async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
+    async def _record_creation(self, call: VolumeCreateCall, node_id: str, created: LocalVolume) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
         # The label must not take a team's volume out of the quota.
         is_exempt = ANONYMOUS_LABEL in call.labels and not current_call().caller.team
         if not has_options and not is_exempt:
-            write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
+            write = partial(
+                record_created,
+                volume=call.name,
+                node_id=node_id,
+                holds_data=call.holds_data,
+                is_subvolume=created.is_subvolume,
+            )
             copy = copy_on(self._store, call.name, node_id) or VolumeCopy()
             if call.holds_data and copy.state in OUT_OF_USE and lost_copies(self._store, call.name):
                 write = partial(record_restored, volume=call.name, node_id=node_id)

@@ -237,6 +237,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
                 continue
             if copy.state == UNUSED:
                 copy.is_shared = not is_replica(task)
+                copy.is_subvolume = volume in task.status.subvolumes
             copy.state = CURRENT
             if is_replica(task) and task.slot not in _slots(copy, task.service_name):
                 _add_replica(transaction, copy, task, edits)
@@ -271,13 +272,17 @@ def _remove_replica(copy: VolumeCopy, task: Task) -> None:
             copy.replicas.remove(entry)
 
 
-def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
+def record_created(
+    transaction: Transaction, volume: str, node_id: str, *, holds_data: bool, is_subvolume: bool = False
+) -> None:
     """Records a copy that a user has created on a node.
 
     With `holds_data`, the copy becomes current, unless it was replaced by an existing one, or the volume is lost.
     """
     copy = _editable(transaction, volume, node_id)
     state = known_state(copy)
+    if state == UNUSED:
+        copy.is_subvolume = is_subvolume
     has_successor = state in REPLACED and has_usable_copy(transaction, volume)
     if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
@@ -293,6 +298,7 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     held = (other for other in copies_of(transaction, found.name) if other.HasField("hold"))
     if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
         return
+    copy.is_subvolume = found.is_subvolume
     successors = _successors(transaction, found.name)
     if found.superseded_below:
         copy.state = diverged_state(cluster_of(transaction))
@@ -404,7 +410,13 @@ def release(transaction: Transaction, volume: str, node_id: str, operation_id: s
 
 
 def record_restored(
-    transaction: Transaction, volume: str, node_id: str, *, replaces: Iterable[str] = (), is_contained: bool = False
+    transaction: Transaction,
+    volume: str,
+    node_id: str,
+    *,
+    replaces: Iterable[str] = (),
+    is_contained: bool = False,
+    is_subvolume: bool | None = None,
 ) -> None:
     """Makes a node's copy current after it was filled from elsewhere, and ends the holds on the copies involved.
 
@@ -416,6 +428,7 @@ def record_restored(
         node_id: the node that has the new data. Replicas that its copy already had stay with it.
         replaces: the nodes whose copies go out of use. The new copy inherits their replicas.
         is_contained: the new copy has all their data, so they are superseded. Otherwise they have diverged.
+        is_subvolume: the form of the new data. None keeps the one on record.
     """
     new = _editable(transaction, volume, node_id)
     stored = (copy_on(transaction, volume, other) for other in replaces if other != node_id)
@@ -424,6 +437,8 @@ def record_restored(
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
     new.generation = max(new.generation + 1, new.superseded_below)
+    if is_subvolume is not None:
+        new.is_subvolume = is_subvolume
     new.ClearField("hold")
     new.ClearField("standby")
     for old in replaced:

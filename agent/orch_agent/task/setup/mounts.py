@@ -208,6 +208,7 @@ def _volume(
             image_path=target,
             nocopy=mount.volume.no_copy or point is not None,  # `mount_volumes` fills a volume with a mount point
             durable=is_kept,
+            as_subvolume=name in task.btrfs_volumes,
         )
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error

@@ -57,13 +57,14 @@ class Pool:
 
     def __init__(self, volumes_dir: Path, options: PoolOptions) -> None:
         self.path = volumes_dir / POOL
-        #: Called from any thread when the pool has been created.
-        self.on_created: Callable[[], None] = lambda: None
+        #: Called from any thread after each attempt to use the pool, which may have created it.
+        self.on_use: Callable[[], None] = lambda: None
         #: Why the pool file could not grow at the last attempt. Empty if it could, or need not.
         self.growth_problem = ""
         self._options = options
         self._file = PoolFile(volumes_dir / POOL_FILE, self.path)
         self._lock = threading.RLock()
+        self._growth_lock = threading.Lock()
         self._is_released = False
         #: Why the pool could not be mounted at the last attempt.
         self._mount_problem = ""
@@ -125,7 +126,7 @@ class Pool:
                     raise NoSpace("the node's disk has no room for a btrfs pool", _FREE_SPACE) from error
                 raise VolumeError(f"cannot create the node's btrfs pool: {error}", "see dmesg there") from error
             finally:
-                self.on_created()
+                self.on_use()
 
     def tidy(self) -> None:
         """Removes unfinished work, and then the pool itself if it is empty. Nothing else may be using it."""
@@ -141,7 +142,7 @@ class Pool:
 
     def release(self) -> None:
         """Unmounts a pool file for good, and removes its device. The data stays. Raises OSError."""
-        with self._lock:
+        with self._lock, self._growth_lock:
             self.tidy()
             self._is_released = True
             if self.is_file():
@@ -229,7 +230,7 @@ class Pool:
         """Enlarges a pool file that would be left with too little free space, as far as the host allows."""
         if not self.is_file():
             return
-        with self._lock:
+        with self._growth_lock:
             if not self.is_mounted():
                 return
             try:
@@ -246,6 +247,10 @@ class Pool:
                 self.growth_problem = str(error)
             else:
                 self.growth_problem = ""
+
+    def reclaim(self) -> None:
+        """Has the kernel free the space of deleted subvolumes now, and not within the next half minute."""
+        subvolumes.commit(self.path)
 
     def require_room(self, needed_bytes: int) -> None:
         """Creates or enlarges the pool, so that it can take this much more.

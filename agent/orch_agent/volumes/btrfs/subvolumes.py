@@ -21,6 +21,7 @@ _MAGIC: Final = 0x9123683E
 _TOP_INODE: Final = 256
 
 _RESIZE: Final = 0x50009403
+_SYNC: Final = 0x9408
 _SUBVOL_CREATE: Final = 0x5000940E
 _TREE_SEARCH: Final = 0xD0009411
 _INO_LOOKUP: Final = 0xD0009412
@@ -93,6 +94,12 @@ def free_bytes(path: Path) -> int:
             taken = sum(int((data / name).read_bytes()) for name in ("bytes_may_use", "bytes_reserved", "bytes_pinned"))
         found = os.statvfs(directory)
     return max(found.f_bavail * found.f_frsize - taken, 0)
+
+
+def commit(path: Path) -> None:
+    """Syncs a file system, and wakes the kernel's thread that frees deleted subvolumes."""
+    with _opened(path) as directory:
+        fcntl.ioctl(directory, _SYNC)
 
 
 def fill_device(path: Path) -> None:

@@ -7,7 +7,7 @@ restart policy, attempt or service version is involved, and nothing has to remem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -179,10 +179,13 @@ class Holds:
 
         await self._write(plan, write)
 
-    async def switch(self, plan: Plan, operation_id: str, *, is_source_empty: bool = False) -> None:
+    async def switch(
+        self, plan: Plan, operation_id: str, *, is_source_empty: bool = False, forms: Mapping[str, bool] = {}
+    ) -> None:
         """Makes the target's copies current and ends the holds, in one write.
 
         An import leaves the source's copy diverged, unless it is known to be empty.
+        `forms` tells for each volume whether the new data is a subvolume.
 
         Raises:
             OrchError: the hold has been lost, or the outcome is unknown.
@@ -196,7 +199,12 @@ class Holds:
                 volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, superseded_below=1))
             for volume in plan.volumes:
                 volume_copies.record_restored(
-                    transaction, volume, plan.target, replaces=[plan.source], is_contained=is_contained
+                    transaction,
+                    volume,
+                    plan.target,
+                    replaces=[plan.source],
+                    is_contained=is_contained,
+                    is_subvolume=forms.get(volume),
                 )
             for volume in plan.subvolumes:
                 _record_subvolume(transaction, plan, volume)

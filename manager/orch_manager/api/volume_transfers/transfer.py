@@ -27,6 +27,7 @@ from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.state import task_states
+from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import (
     UNUSED,
     copies_of,
@@ -42,6 +43,7 @@ from orch_model.services.restart import stop_wait_ms
 from orch_model.services.revisions import is_waiting
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import VolumeTransfer
@@ -91,6 +93,8 @@ class Transfer(ABC):
         self._verb = transfer_verb(VolumeTransfer(kind=self._kind))
         self._what = f"cannot {self._verb} volume {request.name}"
         self._name = partial(node_name, self._store)
+        #: Whether the latest write of each volume is that of a subvolume.
+        self._forms: dict[str, bool] = {}
 
     async def run(self, context: Any) -> None:
         """Checks the request and carries it out. `context` is the client's call."""
@@ -206,12 +210,17 @@ class Transfer(ABC):
 
     async def _open_writer(self, stack: AsyncExitStack, plan: Plan, call: calls.VolumeWriteCall) -> NodeEnd:
         node = self._name(plan.target)
+        if not call.snapshot_id:
+            # A restore must not fail because the node lacks a pool. The leader converts the copy once it has one.
+            has_pool = not pool_problem(self._store.get(Node, plan.target) or Node())
+            call.as_subvolume = has_pool and is_on_btrfs(policies_of(self._store, call.name))
         async with AsyncExitStack() as attempt:
             opening = self._streams.open(plan.what, plan.target, RelayCall(volume_write=call))
             writer, present = await attempt.enter_async_context(opening)
             listed = await self._listed(call.name, plan.target)
             self._require_replaceable(plan, call, listed, is_empty=present.is_empty)
             stack.push_async_exit(attempt.pop_all())
+        self._forms[call.name] = call.as_subvolume or bool(call.snapshot_id)
         if not present.is_empty and not plan.force and not call.keep_as:
             self._streams.say(f"The superseded copy of {call.name} on {node} is replaced once the new one is verified.")
         return writer
@@ -249,7 +258,7 @@ class Transfer(ABC):
         await self._holds.prepare_switch(plan, operation_id)
         for writer in writers:
             await writer.step()
-        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty)
+        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty, forms=self._forms)
 
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
