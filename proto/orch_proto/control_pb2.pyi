@@ -3039,6 +3039,7 @@ class ClusterInfoResponse(_message.Message):
     UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
     EXPIRING_USERS_FIELD_NUMBER: _builtins.int
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
+    TROUBLED_VOLUMES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -3109,6 +3110,10 @@ class ClusterInfoResponse(_message.Message):
     def removed_trusted_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the trusted networks that have been removed. Members of teams get none."""
 
+    @_builtins.property
+    def troubled_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeProtection]:
+        """The first few that the caller may see, of those that await a conversion, or whose standby is unsound or needed."""
+
     def __init__(
         self,
         *,
@@ -3140,14 +3145,47 @@ class ClusterInfoResponse(_message.Message):
         uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
         expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
+        troubled_volumes: _abc.Iterable[Global___VolumeProtection] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
+
+@_typing.final
+class VolumeProtection(_message.Message):
+    """A current or lost copy, and what the policies of its volume ask for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPY_FIELD_NUMBER: _builtins.int
+    STANDBY_MS_FIELD_NUMBER: _builtins.int
+    HAS_BACKUP_FIELD_NUMBER: _builtins.int
+    NEEDS_CONVERSION_FIELD_NUMBER: _builtins.int
+    standby_ms: _builtins.int
+    has_backup: _builtins.bool
+    needs_conversion: _builtins.bool
+    """It has yet to be copied to btrfs, or back."""
+    @_builtins.property
+    def copy(self) -> _objects_pb2.VolumeCopy: ...
+    def __init__(
+        self,
+        *,
+        copy: _objects_pb2.VolumeCopy | None = ...,
+        standby_ms: _builtins.int = ...,
+        has_backup: _builtins.bool = ...,
+        needs_conversion: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "has_backup", b"has_backup", "needs_conversion", b"needs_conversion", "standby_ms", b"standby_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeProtection: _TypeAlias = VolumeProtection  # noqa: Y015
 
 @_typing.final
 class UncopiedImage(_message.Message):

@@ -2793,6 +2793,7 @@ class VolumeCopy(_message.Message):
     IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
     IS_LEASED_FIELD_NUMBER: _builtins.int
+    CONVERSION_FAILURE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -2828,6 +2829,10 @@ class VolumeCopy(_message.Message):
     def standby(self) -> Global___VolumeStandby:
         """Only for a current or a lost copy."""
 
+    @_builtins.property
+    def conversion_failure(self) -> _backups_pb2.BackupFailure:
+        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again by itself."""
+
     def __init__(
         self,
         *,
@@ -2846,10 +2851,11 @@ class VolumeCopy(_message.Message):
         is_subvolume: _builtins.bool = ...,
         standby: Global___VolumeStandby | None = ...,
         is_leased: _builtins.bool = ...,
+        conversion_failure: _backups_pb2.BackupFailure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

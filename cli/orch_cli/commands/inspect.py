@@ -18,7 +18,7 @@ from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.networks import members
 from orch_cli.output.objects import to_json
 from orch_docker.containers import DescribedContainer
-from orch_docker.documents import Document
+from orch_docker.documents import Document, timestamp_ms
 from orch_docker.images import image_document
 from orch_docker.networks import as_shown, network_document
 from orch_docker.nodes import node_document
@@ -28,7 +28,9 @@ from orch_docker.volumes import volume_document
 from orch_model.name_resolution import SHORTEST_PREFIX, task_names
 from orch_model.templates.placeholders import NodeFacts
 from orch_model.volumes.copies import copy_state
+from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
+from orch_support.units import format_duration_ms
 
 #: In the order of the search. Images and volumes come last because every node must be asked for them.
 KINDS: Final = ("container", "service", "node", "network", "secret", "config", "stack", "image", "volume")
@@ -173,6 +175,7 @@ class ObjectInspector:
             | {"State": copy_state(each), "Replicas": [*each.replicas]}
             | {"Node": each.node_hostname, "Reachable": not each.is_unseen, "UsedBy": [*each.used_by]}
             | {"Size": each.size_bytes if each.HasField("size_bytes") else None}
+            | {"OnBtrfs": each.is_subvolume, "Standby": _standby_document(each)}
             for each in await self._cluster.volumes.inspect(name, node=self._node, sizes=True)
         )
         return [InspectedObject(document, document) for document in documents]
@@ -184,6 +187,13 @@ class ObjectInspector:
             return {}
         found = [{"volume": each.name, "state": copy_state(each), "replicas": [*each.replicas]} for each in copies]
         return {"volumes": found} if found else {}
+
+
+def _standby_document(volume: LocalVolume) -> dict[str, Any] | None:
+    if not volume.standby_ms:
+        return None
+    taken_at = timestamp_ms(volume.standby_unix_ms) if volume.standby_node else None
+    return {"Period": format_duration_ms(volume.standby_ms), "Node": volume.standby_node or None, "TakenAt": taken_at}
 
 
 def _full_names(item: Any) -> tuple[str, ...]:

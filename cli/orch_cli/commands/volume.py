@@ -41,6 +41,12 @@ def _size(volume: LocalVolume) -> str:
     return format_size(volume.size_bytes) if volume.HasField("size_bytes") and not volume.options else "-"
 
 
+def _standby(volume: LocalVolume) -> str:
+    if volume.standby_node:
+        return f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}"
+    return "missing" if volume.standby_ms else "none"
+
+
 VOLUMES: Final = Listing[LocalVolume](
     columns=(
         Column("Driver", "DRIVER", lambda volume: volume.driver or "local"),
@@ -49,6 +55,7 @@ VOLUMES: Final = Listing[LocalVolume](
         Column("Size", "SIZE", _size),
         Column("State", "STATE", lambda volume: "unreachable" if volume.is_unseen else copy_state(volume)),
         Column("Backup", "LAST BACKUP", lambda volume: format_ago(volume.last_backup_unix_ms) or "none"),
+        Column("Standby", "STANDBY", _standby),
         Column("Users", "USERS", _users),
     ),
     quiet="Name",

@@ -105,11 +105,12 @@ def _about(snapshot: Snapshot, record: BackupRecord, verb: str) -> ClusterProble
         return ClusterProblem(key, Severity.WARNING, "cluster", name, "", "", command=command)
     command += f" {quote(volume)}"
     return ClusterProblem(
-        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=_stack_of(snapshot, volume)
+        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=stack_of_volume(snapshot, volume)
     )
 
 
-def _stack_of(snapshot: Snapshot, volume: str) -> str:
+def stack_of_volume(snapshot: Snapshot, volume: str) -> str:
+    """Returns the stack of a service that mounts a volume, or an empty string."""
     names = {volume, *slot_patterns(volume)}
     for service in snapshot.services.values():
         if any(record_name(mount.source) in names for mount in service.spec.task.container.mounts):

@@ -28,6 +28,7 @@ from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
 from orch_model.status.shortage_problems import blocking_shortage, shortage_problems
 from orch_model.status.snapshot import Snapshot
+from orch_model.status.standby_problems import standby_problems, stranded_standby
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
@@ -89,6 +90,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *upgrade_problems(snapshot),
         *user_problems(snapshot),
         *backup_problems(snapshot),
+        *standby_problems(snapshot, nodes),
         *nodes.values(),
         *shortages,
         *_certificates(snapshot, nodes),
@@ -365,9 +367,10 @@ def _failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         )
 
 
-def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
+def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:
     """`stack` is that of a service that mounts the volume, or None if there is no such service."""
     effect = "It stays listed" if stack is None else "Its users wait"
+    has_standby = stranded_standby(snapshot, copy.volume) is not None
     return ClusterProblem(
         f"volume/{copy.id}",
         _WARNING if stack is None else Severity.CRITICAL,
@@ -375,9 +378,9 @@ def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
         copy.volume,
         "is lost",
         f"its data was on {copy.node_name}, which was removed from the cluster",
-        f"{effect} until you {loss_advice(quote(copy.volume))}.",
+        f"{effect} until you {loss_advice(quote(copy.volume), has_standby=has_standby)}.",
         "orch volume ls",
-        repair=Repair(RepairKind.RESTORE_VOLUME, copy.volume),
+        repair=None if has_standby else Repair(RepairKind.RESTORE_VOLUME, copy.volume),
         since_unix_ms=copy.meta.updated_at_unix_ms,
         stack=stack or "",
     )
@@ -396,7 +399,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         if copy.replicas:
             stack = stack_by_service.get(copy.replicas[0].service_name, stack)
         if copy.state == VOLUME_COPY_STATE_LOST:
-            yield _lost_volume(copy, stack)
+            yield _lost_volume(snapshot, copy, stack)
             continue
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"

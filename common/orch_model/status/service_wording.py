@@ -18,6 +18,7 @@ from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
+from orch_model.status.standby_problems import stranded_standby
 from orch_model.volumes.copies import loss_advice
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Refusal, Service, Task
@@ -194,8 +195,9 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
     cause = f"{snapshot.task_name(task)} cannot be placed: {reasons or task.status.error or task.status.message}"
     volumes = [each.volume for each in refusals if each.volume]
     if any(each.filter == "lost" for each in refusals):
-        advice = f"It starts when you {loss_advice(quote(volumes[0]))}."
-        repair = Repair(RepairKind.RESTORE_VOLUME, volumes[0])
+        has_standby = stranded_standby(snapshot, volumes[0]) is not None
+        advice = f"It starts when you {loss_advice(quote(volumes[0]), has_standby=has_standby)}."
+        repair = None if has_standby else Repair(RepairKind.RESTORE_VOLUME, volumes[0])
         finding = Finding("volume", "is waiting for its data", cause, advice, repair=repair)
         lost = (copy for copy in snapshot.info.left_behind_volumes if copy.node_id in refusals[0].node_ids)
         caused_by = next((f"volume/{copy.id}" for copy in lost if copy.volume == volumes[0]), "")
@@ -210,13 +212,22 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
 
 
 def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -> Finding:
-    if down := [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]:
+    down = [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]
+    if down and (protection := stranded_standby(snapshot, volume)):
+        advice = (
+            f"Bring {snapshot.node_name(down[0])} back, and the task starts. "
+            f"Or go on from the standby with `orch volume failover {quote(volume)}`, which says what would be lost."
+        )
+        if protection.has_backup:
+            advice += f" For an earlier state, run `orch volume restore {quote(volume)}`."
+        repair = None
+    elif down:
         node = snapshot.node_name(down[0])
         advice = (
             f"Bring {node} back, and the task starts. If the node is lost for good, "
             f"run `orch volume restore {quote(volume)}`, or import an archive to a node without this volume: "
             f"`orch volume import --force --replaces {quote(node)} --node NODE {quote(volume)} FILE`. "
-            "If you have no backup, "
+            "If it has neither a backup nor a standby, "
             f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
         )
         repair = Repair(RepairKind.RESTORE_VOLUME, volume)

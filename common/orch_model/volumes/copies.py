@@ -52,10 +52,11 @@ def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tu
     )
 
 
-def loss_advice(volume: str) -> str:
+def loss_advice(volume: str, *, has_standby: bool) -> str:
     """Returns how to end the loss of a volume."""
+    failover = f"`orch volume failover {volume}` (from its standby), " if has_standby else ""
     return (
-        f"bring it back with `orch volume restore {volume}` (if it has a backup) "
+        f"bring it back with {failover}`orch volume restore {volume}` (if it has a backup) "
         f"or `orch volume import {volume} FILE`, or start empty with `orch volume rm {volume}`"
     )
 

@@ -17,6 +17,13 @@ def is_protected(spec: VolumeSpec) -> bool:
     return spec.HasField("backup") or bool(spec.standby_ms)
 
 
+def protection_noun(spec: VolumeSpec) -> str:
+    """Names the strongest of a volume's policies, as in "a volume with a standby"."""
+    if spec.standby_ms:
+        return "a standby"
+    return "a backup" if spec.HasField("backup") else "btrfs snapshots"
+
+
 def has_policy(spec: VolumeSpec) -> bool:
     """Returns whether the spec has any of the policies."""
     return is_protected(spec) or is_on_btrfs(spec)

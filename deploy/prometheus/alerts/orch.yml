@@ -146,6 +146,13 @@ groups:
         annotations:
           summary: "Backups and scheduled jobs are paused"
           action: "Unless this is a rehearsal, run orch backup resume"
+      - alert: OrchStandbyOverdue
+        expr: max by (volume) (orch_standby_overdue) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "The standby of {{ $labels.volume }} is missing or too old"
+          action: "Find the cause with orch status"
       - alert: OrchServiceCrashLoop
         expr: orch:service_task_failures:rate10m > 5
         labels: {severity: page}

@@ -26,6 +26,8 @@ def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
         "state": "unreachable" if is_unreachable else copy_state(volume),
         "users": list(volume.users or volume.used_by),
         "backup": volume.last_backup_unix_ms,
+        "wantsStandby": bool(volume.standby_ms),
+        "standby": {"node": volume.standby_node, "at": volume.standby_unix_ms} if volume.standby_node else None,
         "canRestore": is_needed and bool(volume.last_backup_unix_ms) and not volume.is_held,
         "damage": volume.damage,
         "type": volume.options.get("type", ""),

@@ -1,4 +1,4 @@
-"""Admits the backup policies of volumes. A volume with a backup has one current copy (decision 99)."""
+"""Admits the policies of volumes. A volume with a backup or a standby has one current copy (decision 99)."""
 
 from __future__ import annotations
 
@@ -6,26 +6,29 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 
 from orch_manager.admission import validation
+from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
-from orch_manager.state.backups import policy_of, settings_of, volumes_of_record
+from orch_manager.state.backups import settings_of, volumes_of_record
 from orch_manager.state.owners import owner_by_name
+from orch_manager.state.pods import pod_services
+from orch_manager.state.protection import policies_of
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, require_room
+from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, require_room, volume_sources
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.services.modes import is_global, mention
 from orch_model.volumes.drivers import is_local_driver
-from orch_model.volumes.policies import POLICY_LABELS, SLOT, record_name
-from orch_model.volumes.protection import has_policy
+from orch_model.volumes.policies import POLICIES, POLICY_LABELS, SLOT, record_name
+from orch_model.volumes.protection import has_policy, is_protected, protection_noun
 from orch_proto.objects_pb2 import Service, Volume
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
 def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: str) -> None:
-    """Checks the volumes that get a backup, and the services that mount a volume with one.
+    """Checks the volumes whose policies change, and the services that mount a volume with a policy.
 
     Args:
         reader: the state before the volumes are written.
@@ -33,34 +36,43 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
         what: the first part of error messages.
 
     Raises:
-        FailedPrecondition: the cluster has no target, or a volume's data would not be one local copy.
+        FailedPrecondition: the cluster has no target, a volume's data would not be one local copy, or only some
+            volumes of a task or pod would have a standby.
     """
     after = PendingState(reader)
     users: list[Service] = []
-    added: set[str] = set()
+    changed: set[str] = set()
     for item in written:
         after.set(type(item), item.id, item)
         if isinstance(item, Service):
             users.append(item)
-        elif isinstance(item, Volume) and item.spec.HasField("backup") and policy_of(reader, name_of(item)) is None:
-            _check_new_policy(reader, item, what)
-            added.add(name_of(item))
-    if settings_of(reader) is None:
-        return
-    others = after.all(Service) if added else []
-    for service in chain(users, (each for each in others if any(name in added for name, _ in _mounts(each.spec)))):
-        if not service.pending_delete and not service.is_retiring:
+        elif isinstance(item, Volume):
+            old = policies_of(reader, name_of(item))
+            if any(policy.is_set(old) != policy.is_set(item.spec) for policy in POLICIES):
+                _check_change(reader, old, item, what)
+                changed.add(name_of(item))
+    others = after.all(Service) if changed else []
+    for service in chain(users, (each for each in others if any(name in changed for name, _ in _mounts(each.spec)))):
+        if _is_lasting(service) and service.spec.task.container.mounts:
             _check_user(after, service, what)
+            _check_group(after, service, what)
 
 
-def _check_new_policy(reader: StoreReader, record: Volume, what: str) -> None:
-    if settings_of(reader) is None:
+def _is_lasting(service: Service) -> bool:
+    return not service.pending_delete and not service.is_retiring
+
+
+def _check_change(reader: StoreReader, old: VolumeSpec, record: Volume, what: str) -> None:
+    if record.spec.HasField("backup") and not old.HasField("backup") and settings_of(reader) is None:
         why = f"volume {name_of(record)} asks for a backup, and the cluster has no backup target"
         raise FailedPrecondition(what, why, "an administrator sets one with: orch backup target URL")
+    if is_protected(old) or not is_protected(record.spec):
+        return
     for volume in volumes_of_record(reader, record):
         nodes = sorted(node_name(reader, copy.node_id) for copy in copies_of(reader, volume) if copy.state == CURRENT)
         if len(nodes) > 1:
-            why = f"volume {volume} has separate copies on {', '.join(nodes)}, and a backup would hold only one"
+            noun = protection_noun(record.spec)
+            why = f"volume {volume} has separate copies on {', '.join(nodes)}, and {noun} would hold only one"
             advice = (
                 f"give each replica its own volume with {SLOT} in the name, "
                 f"or scale down and remove the other copies: orch volume rm --node NODE {volume}"
@@ -70,17 +82,33 @@ def _check_new_policy(reader: StoreReader, record: Volume, what: str) -> None:
 
 def _check_user(reader: StoreReader, service: Service, what: str) -> None:
     for name, mount in _mounts(service.spec):
-        if is_global(service):
+        policies = policies_of(reader, name)
+        has_driver = bool(mount.volume.driver.options) or not is_local_driver(mount.volume.driver.name)
+        if is_protected(policies) and is_global(service):
             why, advice = "is global, so each node would have its own copy", "make it replicated"
-        elif service.spec.task.placement.ignore_volume_location:
+        elif is_protected(policies) and service.spec.task.placement.ignore_volume_location:
             why, advice = "has x-orch.volume: any, so it would leave the data behind", "remove that setting"
-        elif mount.volume.driver.options or not is_local_driver(mount.volume.driver.name):
+        elif has_policy(policies) and has_driver:
             why, advice = "mounts it with a driver or driver_opts", "remove those"
         else:
             continue
-        if policy_of(reader, name) is not None:
-            why = f"volume {name} has a backup, but {mention(service.spec)} {why}"
-            raise FailedPrecondition(what, why, f"{advice}, or use a volume without a backup")
+        noun = protection_noun(policies)
+        why = f"volume {name} has {noun}, but {mention(service.spec)} {why}"
+        raise FailedPrecondition(what, why, f"{advice}, or use a volume without {noun}")
+
+
+def _check_group(reader: StoreReader, service: Service, what: str) -> None:
+    """Checks that a failover would bring all the volumes that a task or its pod needs."""
+    members = filter(_is_lasting, pod_services(reader, service))
+    names = {record_name(source) for member in members for source in volume_sources(member.spec.task)}
+    covered = sorted(name for name in names if policies_of(reader, name).standby_ms)
+    if covered and (missing := ", ".join(sorted(names.difference(covered)))):
+        why = (
+            f"volume {covered[0]} has a standby, but {mention(service.spec)} or its pod also mounts {missing}, "
+            "which a failover would leave behind"
+        )
+        advice = f"give {missing} a standby too, or use an anonymous volume or a tmpfs for data that may be lost"
+        raise FailedPrecondition(what, why, advice)
 
 
 def _mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
@@ -110,8 +138,8 @@ def drop_policy_labels(spec: ServiceSpec) -> None:
 
 def write_policy_labels(
     transaction: Transaction, labels: Mapping[str, Mapping[str, str]], ids: IdSource, what: str
-) -> None:
-    """Stores the policies that labels ask for, by volume. The caller must be allowed to use these volumes.
+) -> list[str]:
+    """Stores the policies that labels ask for, by volume, and returns warnings. The caller must own these volumes.
 
     Raises:
         OrchError: a label is not valid, or `check_policies` refuses it.
@@ -133,6 +161,7 @@ def write_policy_labels(
             raise InvalidArgument(what, problem)
         records.append(record)
     check_policies(transaction, records, what)
+    warnings = policy_warnings(transaction, records)
     for record in records:
         if transaction.get(Volume, record.id) is not None:
             transaction.update(record)
@@ -140,3 +169,4 @@ def write_policy_labels(
         if not volumes_of_record(transaction, record):
             require_room(transaction, name_of(record), what)
         transaction.create(record)
+    return warnings

@@ -26,6 +26,7 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import queries
+from orch_manager.state.btrfs_volumes import troubled_volumes
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
@@ -241,6 +242,9 @@ class ClusterApi:
         volumes = sorted({copy.volume for copy in response.left_behind_volumes})
         response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
         response.troubled_backups.extend(troubled_records(self._store, self._clock.unix_ms())[:_TROUBLED_BACKUPS])
+        troubled = troubled_volumes(self._store, self._clock.unix_ms())
+        visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))
+        response.troubled_volumes.extend(islice(visible, _LEFT_BEHIND_VOLUMES))
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")

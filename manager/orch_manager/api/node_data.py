@@ -8,12 +8,14 @@ from collections.abc import Iterable, Iterator
 from orch_manager.control_loops.data_safety.copies import is_lost_with_node, users_of_copies
 from orch_manager.control_loops.data_safety.survey import may_run, needs_its_data
 from orch_manager.state import task_states
-from orch_manager.state.backups import policy_of
+from orch_manager.state.protection import has_standby, is_volume_protected
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     LEFT_BEHIND,
+    LOST,
     copies_of,
+    copy_on,
     kept_copies,
     local_volumes,
     stays_with_volumes,
@@ -64,20 +66,22 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
             f"{_stop_commands(transaction, unstopped)}; to leave the data behind, repeat with --force",
         )
     left = {volume for names in displaced.values() for volume in names}
-    # A service that waits for a volume with a backup keeps its other volumes too.
+    # A service that waits for a protected volume keeps its other volumes too.
     for names in dependents.values():
-        if any(policy_of(transaction, volume) is not None for volume in names):
+        if any(is_volume_protected(transaction, volume) for volume in names):
             left -= names
     for copy in transaction.find(VolumeCopy, node_id=node.id):
         if copy.state == CURRENT and copy.volume in left:
             _set_state(transaction, copy, LEFT_BEHIND)
     warnings = _warnings(node, _among(dependents, left))
     kept = {volume for names in dependents.values() for volume in names} - left
-    warnings += [
-        f"{service} waits for its data on {_name(node)}, because a volume with a backup never starts empty: "
-        "use orch volume move or orch volume restore"
-        for service in _describe(_among(displaced, kept))
-    ]
+    for name, volumes in sorted(_among(displaced, kept).items()):
+        (service,) = _describe({name: volumes})
+        noun, verb = ("standby", "failover") if _with_standby(transaction, node, volumes) else ("backup", "restore")
+        warnings.append(
+            f"{service} waits for its data on {_name(node)}, because a volume with a {noun} never starts empty: "
+            f"use orch volume move or orch volume {verb}"
+        )
     stopped = {name: names for name, names in dependents.items() if name not in displaced}
     warnings += [
         f"{service} is stopped, and its data stays; before you start it, run orch node activate {_name(node)}"
@@ -140,7 +144,13 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
             "repeat with --rejoin; if the data is gone for good, repeat with --force, "
             "and then orch volume restore brings back each volume that has a backup"
         )
+        if names := _with_standby(reader, node, lost):
+            advice = f"go on from the standby of {', '.join(names)} with orch volume failover VOLUME; or {advice}"
         raise FailedPrecondition(what, _refusal(dependents), advice)
+    last_standbys = _last_standbys(reader, node)
+    if last_standbys and not force:
+        why = f"it has the standby of {last_standbys}, whose own node is down or removed"
+        raise FailedPrecondition(what, why, "run orch volume failover VOLUME first, or repeat with --force to lose it")
     runs = (task for task in reader.find(Task, node_id=node.id) if is_standalone(task))
     services = (reader.get(Service, task.service_id) for task in runs if not task.spec.standalone.auto_remove)
     names = sorted({each.spec.annotations.name for each in services if each and not each.pending_delete})
@@ -153,10 +163,25 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
         warnings.append(f"{service} loses its separate copy on {_name(node)}; those replicas are replaced without it")
     for volume in sorted(lost):
         users = ", ".join(sorted(_among(dependents, {volume}))) or "whatever mounts it"
-        warnings.append(f"volume {volume} is lost with {_name(node)}, and {users} will wait; {loss_advice(volume)}")
+        advice = loss_advice(volume, has_standby=bool(_with_standby(reader, node, [volume])))
+        warnings.append(f"volume {volume} is lost with {_name(node)}, and {users} will wait; {advice}")
+    if last_standbys:
+        warnings.append(f"the standby of {last_standbys} is lost with {_name(node)}")
     if not rejoin and (kept := ", ".join(sorted(kept_copies(reader, node.id)))):
         warnings.append(f"these volumes may have newer data on {_name(node)}, which stays on its disk: {kept}")
     return warnings
+
+
+def _with_standby(reader: StoreReader, node: Node, volumes: Iterable[str]) -> list[str]:
+    """Returns those of a node's volumes that have a standby."""
+    return [name for name in sorted(volumes) if has_standby(reader, copy_on(reader, name, node.id) or VolumeCopy())]
+
+
+def _last_standbys(reader: StoreReader, node: Node) -> str:
+    """Lists the volumes of which nothing but the standby on a node is within reach. Any other standby is replaced."""
+    copies = (copy for copy in reader.find(VolumeCopy, btrfs=True) if copy.state in (CURRENT, LOST))
+    sent = (copy for copy in copies if copy.standby.node_id == node.id and copy.standby.snapshot_id)
+    return ", ".join(sorted(copy.volume for copy in sent if not task_states.node_is_up(reader.get(Node, copy.node_id))))
 
 
 def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyState.ValueType) -> None:

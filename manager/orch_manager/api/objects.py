@@ -179,7 +179,7 @@ class ObjectApi:
             transaction.create(item)
             self._membership.record(transaction, None, item, origin)
             if isinstance(item, Service):
-                self._write_policies(transaction, item, request.spec, what)
+                found = self._write_policies(transaction, item, request.spec, what) + found
                 write_logins(transaction, item.stack_id or item.id, request.logins)
             return item, found
 
@@ -223,9 +223,10 @@ class ObjectApi:
             check_policies(transaction, [item], what)
         return item
 
-    def _write_policies(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> None:
-        write_policy_labels(transaction, policy_labels(requested.service), self._ids, what)
+    def _write_policies(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> list[str]:
+        warnings = write_policy_labels(transaction, policy_labels(requested.service), self._ids, what)
         check_policies(transaction, [admitted], what)
+        return warnings
 
     def _audit_grants(self, written: StoreObject, before: StoreObject | None) -> None:
         if isinstance(written, Service) and not written.team:
@@ -386,7 +387,7 @@ class ObjectApi:
         if isinstance(new, Service):
             # A restart or a rollback ignores the spec in the request, so nothing has admitted its mounts.
             requested = update.request.spec if update.verb is UpdateVerb.UPDATE else Spec()
-            self._write_policies(transaction, new, requested, update.what)
+            warnings = self._write_policies(transaction, new, requested, update.what) + warnings
             write_logins(transaction, new.stack_id or new.id, update.request.logins)
         return new, warnings
 

@@ -21,7 +21,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.owners import owner_of_new
-from orch_manager.state.protection import is_volume_protected, policies_of
+from orch_manager.state.protection import has_standby, is_volume_protected, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -245,7 +245,8 @@ class VolumeCalls:
         states = {copy.state if copy else None for copy in copies}
         lost = lost_copies(self._store, name)
         if lost and not states.issubset(OUT_OF_USE):
-            raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", loss_advice(name))
+            advice = loss_advice(name, has_standby=has_standby(self._store, lost[0]))
+            raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", advice)
         asks_for_protection = any(call.labels.get(label, OFF) != OFF for label in ("orch.backup", "orch.standby"))
         is_protected = asks_for_protection or is_volume_protected(self._store, name)
         if states != {CURRENT} and is_protected and has_usable_copy(self._store, name):

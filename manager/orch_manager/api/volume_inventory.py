@@ -114,6 +114,11 @@ class VolumeInventory:
                 copy = before.get(name)
                 if copy and known_state(copy) == CURRENT and copy.generation < below:
                     writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
+            # A node may have swapped in new data for a leader that was replaced before it could record that.
+            for volume in listed.volumes:
+                copy = before.get(volume.name)
+                if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("hold"):
+                    writes.append(partial(volume_copies.record_form, stored=copy, is_subvolume=volume.is_subvolume))
             for write in writes:
                 with translate_errors("cannot record the volumes of a node"):
                     await self._store.update(write, reason="volume inventory")

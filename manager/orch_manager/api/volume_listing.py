@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volume_copies import LOST, UNUSED, actual_state, copy_on, replica_names
+from orch_manager.state.protection import has_standby, policies_of
+from orch_manager.state.volume_copies import CURRENT, LOST, UNUSED, actual_state, copy_on, node_name, replica_names
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
 from orch_model.volumes.drivers import LOCAL, redact
@@ -25,6 +26,10 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     backups = reader.get(BackupRecord, repository_of(volume.name))
     is_owned = backups is not None and backups.last.team == owner_by_name(reader, Volume, volume.name)
     volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_owned else 0
+    volume.standby_ms = policies_of(reader, volume.name).standby_ms if volume.state in (CURRENT, LOST) else 0
+    is_sent = has_standby(reader, copy)
+    volume.standby_node = node_name(reader, copy.standby.node_id) if is_sent else ""
+    volume.standby_unix_ms = copy.standby.taken_at_unix_ms if is_sent else 0
     volume.is_held = copy.HasField("hold")
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]

@@ -18,9 +18,11 @@ from orch_consensus.errors import DatastoreFull
 from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
+from orch_manager.state.btrfs_volumes import btrfs_copies, protection_of
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import node_name
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -30,6 +32,7 @@ from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
 from orch_model.shortages import RESOURCES
 from orch_model.status.backup_problems import is_overdue
+from orch_model.status.standby_problems import is_standby_overdue
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
@@ -322,6 +325,7 @@ class ObjectCollector:
             *self._services(),
             *self._certificates(),
             *self._backups(),
+            *self._standbys(),
             self._faulted(),
         ]
 
@@ -458,6 +462,23 @@ class ObjectCollector:
         yield from (success, size, pause, failed, overdue, damaged)
         is_paused = bool(cluster_of(self._store).backups_paused_since_unix_ms)
         yield GaugeMetricFamily("orch_backups_paused", "1 until `orch backup resume` after a restore.", value=is_paused)
+
+    def _standbys(self) -> Iterator[Metric]:
+        def gauge(name: str, text: str) -> GaugeMetricFamily:
+            return GaugeMetricFamily(f"orch_standby_{name}", text, labels=["volume", "node"])
+
+        time = gauge("timestamp_seconds", "The time of the data in the standby, or 0.")
+        failed = gauge("failed", "1 from a failed snapshot until the next success.")
+        overdue = gauge("overdue", "1 while the standby is missing, or twice as old as promised.")
+        by_volume = {copy.volume: protection_of(self._store, copy) for copy in btrfs_copies(self._store)}
+        for volume, found in by_volume.items():
+            standby = found.copy.standby
+            if found.standby_ms:
+                labels = [volume, node_name(self._store, standby.node_id) if standby.snapshot_id else ""]
+                time.add_metric(labels, standby.taken_at_unix_ms / 1000)
+                failed.add_metric(labels, standby.HasField("failure"))
+                overdue.add_metric(labels, not standby.snapshot_id or is_standby_overdue(found, self._clock.unix_ms()))
+        yield from (time, failed, overdue)
 
     def _faulted(self) -> Metric:
         family = GaugeMetricFamily(

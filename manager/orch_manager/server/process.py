@@ -220,6 +220,7 @@ class Manager:
                 "managers": reconciler.run,
                 "upgrade": self._converter.run,
                 "volume-holds": transfers.holds.release_abandoned,
+                "volume-conversions": transfers.conversions.run,
                 "volume-inventory": inventory.run,
                 "image-copies": image_copies.run,
                 "backups": backup_runner.run,

@@ -320,6 +320,15 @@ def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) ->
         transaction.update(copy)
 
 
+def record_form(transaction: Transaction, stored: VolumeCopy, *, is_subvolume: bool) -> None:
+    """Records whether a copy is on btrfs, unless the record has changed. That ends the failure of a conversion."""
+    if transaction.get(VolumeCopy, stored.id) == stored:
+        copy = copy_of(stored)
+        copy.is_subvolume = is_subvolume
+        copy.ClearField("conversion_failure")
+        _save(transaction, copy)
+
+
 def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
     """Drops the records of copies that a node no longer has."""
     for volume in volumes:
@@ -441,6 +450,7 @@ def record_restored(
         new.is_subvolume = is_subvolume
     new.ClearField("hold")
     new.ClearField("standby")
+    new.ClearField("conversion_failure")
     for old in replaced:
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)

@@ -36,6 +36,9 @@ VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
 STANDBY_MIN_PERIOD_MS: Final = _group.add(
     "shortest x-orch.standby", 60_000, "ms", "limit", "each snapshot freezes the volume's users for a moment"
 )
+CONVERSION_RETRY_MS: Final = _group.add(
+    "longest wait before a volume's conversion is retried", 300_000, "ms", "limit", "each attempt measures the volume"
+)
 BACKUP_MAX_PAUSE_MS: Final = _group.add(
     "x-orch.backup.max_pause", 30_000, "ms", "default", "a busy database of 1.1 GB needed 6 s"
 )

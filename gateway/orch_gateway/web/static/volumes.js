@@ -8,7 +8,8 @@ import { html, useState } from "./vendor/preact.js";
 
 const USERS_SHOWN = 4;
 const COLUMNS = [
-  "volume", "node", "state", ["size", "num"], "last backup", "used by", ["advice", "sr"], ["action", "sr"],
+  "volume", "node", "state", ["size", "num"], "last backup", "standby", "used by",
+  ["advice", "sr"], ["action", "sr"],
 ];
 const LOOKS = {
   current: "fine",
@@ -24,7 +25,10 @@ const keyOf = (copy) => `${copy.name} ${copy.node}`;
 const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name: keyOf(a) }, { name: keyOf(b) });
 
 /** Returns what a copy's state means, and the command that helps. */
-function adviceFor({ name, node, state, damage, type, backup }) {
+function adviceFor({ name, node, state, damage, type, backup, standby }) {
+  if (standby && (state === "lost" || state === "unreachable")) {
+    return ["Its data is out of reach. To go on from the standby:", `orch volume failover ${name}`];
+  }
   const remove = `orch volume rm --node ${node} ${name}`;
   const save = `orch volume export --from ${node} ${name} ${name}-${node}.tar`;
   const where = state === "lost" ? "" : `--node ${node} `;
@@ -36,7 +40,7 @@ function adviceFor({ name, node, state, damage, type, backup }) {
     missing: ["It has vanished from the disk. To restore a backup:", restore],
     lost: ["Its node was removed, and its users wait. To restore a backup:", restore],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
-    held: ["A move, an import or a restore is using it, and its users wait."],
+    held: ["A move, a conversion, an import or a restore is using it, and its users wait."],
   };
   return advice[state] ?? [damage || (type && `It mounts a file system of the type ${type}.`)];
 }
@@ -50,6 +54,11 @@ function Users({ users }) {
   return html`${linked}${users.length > USERS_SHOWN && ` and ${users.length - USERS_SHOWN} more`}`;
 }
 
+function Standby({ copy: { standby, wantsStandby } }) {
+  if (!standby) return wantsStandby ? html`<${Dot} look="wait" label="" />missing` : html`<span class="dim">no standby</span>`;
+  return html`<${NodeLink} id=${named(nodes, standby.node)?.id ?? standby.node} />, <${Age} at=${standby.at} /> ago`;
+}
+
 function Copy({ copy, size, isFirst }) {
   const [advice, command] = adviceFor(copy);
   const isSafeInShell = /^[\w.-]+$/.test(copy.name + copy.node); // nodes report both names
@@ -60,6 +69,7 @@ function Copy({ copy, size, isFirst }) {
     <td>${copy.state !== "-" && html`<${Dot} look=${LOOKS[copy.state] ?? "idle"} label="" />${copy.state}`}</td>
     <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
     <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">no backup</span>`}</td>
+    <td><${Standby} copy=${copy} /></td>
     <td><${Users} users=${copy.users} /></td>
     <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
     <td class="end">

@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 
 from orch_manager.admission import validation
+from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.privileges import audit_grants
 from orch_manager.admission.quotas import check_quotas
@@ -363,7 +364,8 @@ class StackApi:
         ).compute()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}")
-        deployment.warnings += data_warnings(reader, [*deployment.updates, *deployment.creates])
+        written = [*deployment.updates, *deployment.creates]
+        deployment.warnings = policy_warnings(reader, written) + deployment.warnings + data_warnings(reader, written)
         return deployment
 
     def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:

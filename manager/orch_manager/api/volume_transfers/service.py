@@ -8,6 +8,7 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from orch_manager.api.volume_transfers.archives import Export, Import
+from orch_manager.api.volume_transfers.conversions import Conversion, Conversions, is_conversion
 from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
@@ -57,6 +58,7 @@ class VolumeTransferApi:
         self.holds = Holds(registry.store, registry.ids)
         self.snapshot_locks = SnapshotLocks()
         self._parts = LeaderParts(registry, broker, node_calls, self.holds, self.snapshot_locks, node_id)
+        self.conversions = Conversions(self._parts)
 
     def transfer(self, streams: TransferStreams, request: VolumeTransfer) -> Transfer:
         """Returns the transfer that a request describes.
@@ -66,6 +68,8 @@ class VolumeTransferApi:
         """
         if request.kind not in _KINDS:
             raise InvalidArgument("cannot transfer a volume", "this kind of transfer is unknown")
+        if is_conversion(self.registry.store, request):
+            return Conversion(self._parts, streams, request)
         return _KINDS[request.kind](self._parts, streams, request)
 
     async def plan_restore(self, request: VolumeTransfer) -> RestorePlan:

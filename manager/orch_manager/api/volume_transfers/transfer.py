@@ -27,7 +27,7 @@ from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.state import task_states
-from orch_manager.state.protection import policies_of
+from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.volume_copies import (
     UNUSED,
     copies_of,
@@ -155,7 +155,8 @@ class Transfer(ABC):
             return holders[0]
         lost = lost_copies(self._store, self._request.name)
         if lost and not holders:
-            raise FailedPrecondition(self._what, f"it was lost with {lost[0].node_name}", loss_advice(lost[0].volume))
+            advice = loss_advice(lost[0].volume, has_standby=has_standby(self._store, lost[0]))
+            raise FailedPrecondition(self._what, f"it was lost with {lost[0].node_name}", advice)
         others = [copy.node_id for copy in copies_of(self._store, self._request.name)]
         if not holders and not others:
             raise NotFound(self._what, "no node has it", "`orch volume ls` lists the volumes")
@@ -197,7 +198,9 @@ class Transfer(ABC):
         """Prepares the first target that answers and has room. If there is none, raises the error of the first."""
         errors = []
         # A node that has just lost its session still counts as ready.
-        for plan in sorted(plans, key=lambda each: self._leader.broker.is_awaited(each.target)):
+        for plan in sorted(
+            plans, key=lambda each: (self._leader.broker.is_awaited(each.target), self._lacks_btrfs(each))
+        ):
             try:
                 async with AsyncExitStack() as attempt:
                     await self._check(plan)
@@ -207,6 +210,10 @@ class Transfer(ABC):
             except (ResourceExhausted, FailedPrecondition, Unavailable) as error:
                 errors.append(error)
         raise errors[0]
+
+    def _lacks_btrfs(self, plan: Plan) -> bool:
+        is_wanted = any(is_on_btrfs(policies_of(self._store, name)) for name in plan.volumes)
+        return is_wanted and bool(pool_problem(self._store.get(Node, plan.target) or Node()))
 
     async def _open_writer(self, stack: AsyncExitStack, plan: Plan, call: calls.VolumeWriteCall) -> NodeEnd:
         node = self._name(plan.target)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from orch_manager.control_loops.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions
 from orch_manager.state import queries, task_states
-from orch_manager.state.backups import policy_of
+from orch_manager.state.protection import is_volume_protected
 from orch_manager.state.volume_copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -85,7 +85,7 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
     """Returns whether the removal of a copy's node is a loss that stays on record, and that its users wait for."""
     if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
         return False
-    if policy_of(reader, copy.volume) is not None:
+    if is_volume_protected(reader, copy.volume):
         return True
     current = (each for each in copies_of(reader, copy.volume) if each.state == CURRENT and each.id != copy.id)
     others = [each for each in current if reader.get(Node, each.node_id)]

@@ -28,10 +28,11 @@ def _vetoes(sharer: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
     affinities = Affinities(sharer, nodes)
     needs = affinities.for_task(sharer).needs
     checks = [check for name, check in FILTERS if name not in ("ready", "resource", "pod")]
+    blocked = affinities.blocked if needs else affinities.unfit
     for node_id, info in nodes.infos.items():
         reasons = [check(requirements, info) for check in checks]
         reasons += [f"no data of volume {volume}" for volume, holders in needs if node_id not in holders]
-        if reason := next(filter(None, reasons), affinities.blocked.get(node_id)):
+        if reason := next(filter(None, reasons), blocked.get(node_id)):
             yield node_id, f"{reason} for {sharer.service_name}"
 
 

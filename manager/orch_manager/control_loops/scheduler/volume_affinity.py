@@ -7,7 +7,7 @@ On another node, a task would silently get an empty volume of the same name. So 
 3. another copy that its service can share;
 4. a new copy.
 
-While the volume is lost, it takes only the first. A volume with a backup never gets a second copy.
+While the volume is lost, it takes only the first. A volume with a backup or a standby never gets a second copy.
 
 docs/reference/volumes.md has the rules.
 """
@@ -41,6 +41,7 @@ from orch_manager.state.volume_copies import (
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.volumes.copies import export_command, loss_advice
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Refusal, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
@@ -85,7 +86,7 @@ class _Choice:
         self._infos = nodes.infos
         self._name = example.service_name if is_replica(example) else ""
         self._sites = [site for site in nodes.volumes.sites(volume) if site.node_id in nodes.infos]
-        self._is_single = nodes.volumes.has_backup(volume)
+        self._is_single = nodes.volumes.is_protected(volume)
         #: A service that has made a copy for itself gives each further replica a copy too.
         self._has_private_copy = any(map(self._is_private, self._sites))
         #: The nodes where other services have a replica with each number.
@@ -160,7 +161,8 @@ class Affinities:
                 is_own = True
             elif self._follows_data and (copy := self._lost.get(volume)):
                 needs.insert(0, (volume, frozenset({copy.node_id})))
-                lost = f"volume {volume} was lost with {copy.node_name or 'its node'}; {loss_advice(volume)}"
+                advice = loss_advice(volume, has_standby=self._has_standby(copy))
+                lost = f"volume {volume} was lost with {copy.node_name or 'its node'}; {advice}"
             elif self._follows_data and (nodes := self._choice(volume).nodes_for(task.slot)):
                 needs.append((volume, nodes))
         return Affinity(tuple(needs), is_own, lost)
@@ -186,7 +188,8 @@ class Affinities:
                 path = f"from {self._name(copy.node_id)} to {self._name(target)}"
                 found[copy.node_id] = found[target] = f"volume {copy.volume} is being moved {path}"
             elif copy.HasField("hold"):
-                found[copy.node_id] = f"volume {copy.volume} is being restored on {self._name(copy.node_id)}"
+                verb = "converted" if copy.state == CURRENT and not copy.hold.is_import else "restored"
+                found[copy.node_id] = f"volume {copy.volume} is being {verb} on {self._name(copy.node_id)}"
         return found
 
     @cached_property
@@ -205,6 +208,20 @@ class Affinities:
                 use = f"use it: orch volume create --node {node} {copy.volume}"
                 found[copy.node_id] = f"left-behind copy of volume {copy.volume} ({use}; {remove})"
         return found | self.held
+
+    @cached_property
+    def unfit(self) -> dict[str, str]:
+        """Works like `blocked` for a task that no data ties to a node. A new btrfs volume needs a node with a pool."""
+        found = {}
+        index = self._nodes.volumes
+        for volume in self._volumes:
+            if not is_on_btrfs(index.policies(volume)):
+                continue
+            holders = {site.node_id for site in index.sites(volume)}
+            for key, info in self._nodes.infos.items():
+                if key not in holders and (problem := pool_problem(info.node)):
+                    found[key] = f"no btrfs for volume {volume} ({problem})"
+        return found | self.blocked
 
     def preferred(self) -> list[str]:
         """Returns the best nodes for a task that may run anywhere, or none if all are equal.
@@ -226,11 +243,12 @@ class Affinities:
         wishes = [{key for key in infos if not first_violated(user.constraints, infos[key].node)} for user in users]
         wishes += [{site.node_id for site in index.sites(volume)} for user in users for volume in sorted(user.volumes)]
         wishes.append({key for key in created if service_id not in infos[key].by_service})
-        if any(map(index.has_backup, self._volumes)):
-            wishes.insert(0, infos.keys() - self.blocked.keys())  # one task goes ahead, and the others join it
+        if any(map(index.is_protected, self._volumes)):
+            wishes.insert(0, infos.keys() - self.unfit.keys())  # one task goes ahead, and the others join it
         if not any(wishes):
             return []
         best = {key for key, info in infos.items() if not first_rejection(self._requirements, info).reason}
+        best -= self.unfit.keys() - self.blocked.keys()
         for wish in wishes:
             if best & wish:  # a wish that would leave no node is ignored
                 best &= wish
@@ -298,6 +316,18 @@ class Affinities:
         name = infos[node_id].node.description.hostname if node_id in infos else ""
         return name if name and self._nodes.hostnames[name] == 1 else node_id
 
+    def _has_standby(self, copy: VolumeCopy) -> bool:
+        return bool(copy.standby.snapshot_id) and copy.standby.node_id in self._nodes.infos
+
+    def _way_on(self, volume: str, info: NodeInfo) -> str:
+        """Returns how the users of a protected volume can go on without its node."""
+        index = self._nodes.volumes
+        if self._has_standby(index.copies(volume).get(info.node.id) or VolumeCopy()):
+            return f"to go on from its standby: orch volume failover {volume}"
+        if index.policies(volume).HasField("backup"):
+            return f"to go on from its last backup: orch volume restore {volume}"
+        return "it has no standby yet, and never starts empty"
+
     def _conflict(self, affinity: Affinity) -> str:
         places = ", ".join(f"{volume} on {self._name(min(nodes))}" for volume, nodes in affinity.needs)
         # Prefer to leave a volume where it is if a constraint ties one of its users there.
@@ -326,11 +356,11 @@ class Affinities:
         node = self._name(info.node.id)
         move = f"orch volume move {volumes[0]} NODE"
         waiting = f"waiting for volume {', '.join(volumes)} on {info.node.description.hostname or node}"
-        saved = list(filter(self._nodes.volumes.has_backup, volumes))
+        saved = list(filter(self._nodes.volumes.is_protected, volumes))
         if name == "ready":
             leave = f"to start elsewhere without the data: orch node drain --force {node}"
             if saved:
-                leave = f"to go on from its last backup: orch volume restore {saved[0]}"
+                leave = self._way_on(saved[0], info)
             state = f"{reason}; to move the data: {move}" if task_states.node_is_up(info.node) else "down"
             if info.node.spec.availability == NODE_AVAILABILITY_DRAIN:
                 state += f"; after maintenance: orch node activate {node}"

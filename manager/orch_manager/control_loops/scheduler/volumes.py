@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orch_manager.state import task_states
-from orch_manager.state.backups import policy_of
+from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     has_started,
@@ -20,7 +20,9 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import constraints_of
 from orch_model.services.modes import is_global
 from orch_model.services.task_counts import is_on_node
+from orch_model.volumes.protection import is_protected
 from orch_proto.objects_pb2 import Service, Task, VolumeCopy
+from orch_proto.specs_pb2 import VolumeSpec
 
 
 @dataclass(slots=True)
@@ -71,12 +73,16 @@ class VolumeIndex:
         self._policies: StoreReader | None = None
 
     def read_policies_from(self, reader: StoreReader) -> None:
-        """Sets the state that `has_backup` consults."""
+        """Sets the state that `policies` consults."""
         self._policies = reader
 
-    def has_backup(self, volume: str) -> bool:
-        """Returns whether a volume is backed up. It then has one copy, which all its users share."""
-        return self._policies is not None and policy_of(self._policies, volume) is not None
+    def policies(self, volume: str) -> VolumeSpec:
+        """Returns the spec with a volume's policies."""
+        return VolumeSpec() if self._policies is None else policies_of(self._policies, volume)
+
+    def is_protected(self, volume: str) -> bool:
+        """Returns whether a volume has a backup or a standby. It then has one copy, which all its users share."""
+        return is_protected(self.policies(volume))
 
     def put_service(self, service_id: str, service: Service | None) -> None:
         """Indexes the volumes that a service mounts, whether or not it has tasks yet. None removes it."""

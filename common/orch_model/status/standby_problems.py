@@ -1,0 +1,109 @@
+"""Finds the standbys that are missing, failing or too old, and the volumes that await a conversion."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from shlex import quote
+
+from orch_model.status.backup_problems import stack_of_volume
+from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
+from orch_model.status.snapshot import Snapshot
+from orch_proto.control_pb2 import VolumeProtection
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
+
+
+def is_standby_overdue(volume: VolumeProtection, now_ms: int) -> bool:
+    """Returns whether a volume has a standby that is twice as old as promised."""
+    standby = volume.copy.standby
+    return bool(standby.snapshot_id) and 0 < 2 * volume.standby_ms <= now_ms - standby.taken_at_unix_ms
+
+
+def lacks_protection(volume: VolumeProtection, now_ms: int) -> bool:
+    """Returns whether a copy awaits its conversion, or its standby is missing, failing or overdue."""
+    standby = volume.copy.standby
+    is_unsound = not standby.snapshot_id or standby.HasField("failure") or is_standby_overdue(volume, now_ms)
+    return volume.needs_conversion or (bool(volume.standby_ms) and is_unsound)
+
+
+def stranded_standby(snapshot: Snapshot, volume: str) -> VolumeProtection | None:
+    """Returns the protection of a volume that is out of reach, if it has a standby."""
+    found = (each for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
+    return next((each for each in found if each.copy.standby.snapshot_id), None)
+
+
+def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
+    """Yields at most one problem for each copy. `nodes` has the problems of the nodes by their IDs."""
+    for volume in snapshot.info.troubled_volumes:
+        copy = volume.copy
+        if copy.state == VOLUME_COPY_STATE_LOST:
+            continue  # that is a problem of its own
+        if not lacks_protection(volume, snapshot.now_unix_ms) and copy.node_id not in snapshot.down:
+            continue  # its node has yet to connect to a new leader
+        about = ClusterProblem(
+            f"volume/{copy.id}/protection",
+            Severity.WARNING,
+            "volume",
+            copy.volume,
+            "",
+            "",
+            command="orch volume ls",
+            stack=stack_of_volume(snapshot, copy.volume),
+        )
+        problem = _conversion(snapshot, volume, about) if volume.needs_conversion else _standby(snapshot, volume, about)
+        down = [key for key in (copy.node_id, copy.standby.node_id) if key in snapshot.down and key in nodes]
+        yield replace(problem, caused_by=nodes[down[0]].key) if down else problem
+
+
+def _conversion(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem) -> ClusterProblem:
+    copy = volume.copy
+    summary = "is still on btrfs" if copy.is_subvolume else "is not on btrfs yet"
+    if volume.standby_ms:
+        summary += ", so it has no standby"
+    about = replace(about, summary=summary)
+    node = snapshot.node_name(copy.node_id)
+    if copy.HasField("hold"):
+        return replace(about, cause=f"it is being copied on {node}", advice="Its users start again afterwards.")
+    if copy.node_id in snapshot.down:
+        return replace(about, cause=f"{node} is down", advice="It is converted when the node is back.")
+    if copy.HasField("conversion_failure"):
+        failure = copy.conversion_failure
+        advice = sentence(failure.advice or "remove the cause")
+        advice += f" To try again now, which stops its users: `orch volume move {quote(copy.volume)} {quote(node)}`."
+        cause = f"its conversion has failed: {failure.why}"
+        return replace(about, cause=cause, advice=advice, since_unix_ms=failure.since_unix_ms)
+    cause = "its conversion begins when no release of its users' stacks is in progress"
+    return replace(about, cause=cause, advice="If a release waits, promote it or roll it back.", command="orch ps")
+
+
+def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem) -> ClusterProblem:
+    copy = volume.copy
+    standby = copy.standby
+    failure = standby.failure
+    source = snapshot.node_name(copy.node_id)
+    if not standby.snapshot_id:
+        cause = f"{source} is down" if copy.node_id in snapshot.down else "no other node has received a snapshot yet"
+        return replace(
+            about,
+            summary="has no standby",
+            cause=failure.why or cause,
+            advice=sentence(failure.advice or "the first snapshot has all the data, so it takes the longest"),
+            since_unix_ms=failure.since_unix_ms,
+        )
+    target = snapshot.node_name(standby.node_id)
+    age = duration(max(0, snapshot.now_unix_ms - standby.taken_at_unix_ms))
+    about = replace(about, summary=f"has a standby on {target} that is {age} old")
+    if copy.node_id in snapshot.down:
+        return replace(
+            about,
+            cause=failure.why or f"{source}, which has its data, is down",
+            advice=f"Bring {source} back, or go on from the standby, without the later writes.",
+            command=f"orch volume failover {quote(copy.volume)}",
+            since_unix_ms=standby.taken_at_unix_ms,
+        )
+    return replace(
+        about,
+        cause=failure.why or f"no snapshot has arrived, although one is due every {duration(volume.standby_ms)}",
+        advice=sentence(failure.advice or f"check the disks and the network of {source} and {target}"),
+        since_unix_ms=failure.since_unix_ms or standby.taken_at_unix_ms + 2 * volume.standby_ms,
+    )

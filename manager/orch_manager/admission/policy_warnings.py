@@ -1,0 +1,119 @@
+"""Tells whoever changes a volume's policies what that costs, and what stands in its way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from orch_manager.control_loops.scheduler.filters import Requirements
+from orch_manager.control_loops.scheduler.nodes import NodeInfo
+from orch_manager.control_loops.scheduler.volume_affinity import broken_rule
+from orch_manager.state import queries, task_states
+from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.pods import pod_services
+from orch_manager.state.protection import policies_of
+from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, volume_sources
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
+from orch_model.volumes.policies import record_name, slot_patterns
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
+from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
+from orch_proto.specs_pb2 import VolumeSpec
+from orch_support.text import first_few
+
+_NAMED: Final = 3
+_ASYNCHRONOUS: Final = (
+    "is asynchronous: a failover loses the writes since the last snapshot. "
+    "If you cannot lose one commit, use the database's own replication"
+)
+_PRICE: Final = (
+    "on btrfs. In a pool file, which a node uses unless it was given a btrfs file system, "
+    "a database keeps only 35 to 50 % of its peak commit rate"
+)
+
+
+def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list[str]:
+    """Returns the warnings about the volumes that a request writes, and those that its services mount.
+
+    Args:
+        reader: the state before the volumes are written.
+        written: the new and changed objects of the request.
+    """
+    after = PendingState(reader)
+    for item in written:
+        after.set(type(item), item.id, item)
+    records = {name_of(item): item for item in written if isinstance(item, Volume)}
+    mounted = {name for item in written if isinstance(item, Service) for name in _sources(item)}
+    for name in mounted.difference(records):
+        records |= {name_of(record): record for record in after.find(Volume, name=name)}
+    prices: list[str] = []
+    others: list[str] = []
+    for name, record in sorted(records.items()):
+        old, new = policies_of(reader, name), policies_of(after, name)
+        if not is_on_btrfs(old) and not is_on_btrfs(new):
+            continue
+        if new.standby_ms and not old.standby_ms:
+            prices.append(f"the standby of volume {name} {_ASYNCHRONOUS}")
+        if not is_on_btrfs(old):
+            prices.append(f"volume {name} will be {_PRICE}")
+        if old.standby_ms and not new.standby_ms:
+            others.append(f"volume {name} no longer has a standby")
+        volumes = volumes_of_record(after, record)
+        copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
+        others += _conversion_warnings(after, name, new, copies)
+        if is_on_btrfs(new):
+            others += _node_warnings(after, name, new, copies)
+    return prices + others
+
+
+def _sources(service: Service) -> set[str]:
+    return set(map(record_name, volume_sources(service.spec.task)))
+
+
+def _conversion_warnings(
+    reader: StoreReader, name: str, spec: VolumeSpec, copies: Iterable[VolumeCopy]
+) -> Iterator[str]:
+    is_copied = False
+    for copy in copies:
+        node = reader.get(Node, copy.node_id)
+        if node is None or copy.is_subvolume == is_on_btrfs(spec):
+            continue
+        if not copy.is_subvolume and (problem := pool_problem(node)):
+            where = f"volume {copy.volume} is on {node_name(reader, node.id)}, which has no btrfs"
+            yield f"{where} ({problem}); it stays a plain directory until you fix that, or move the volume"
+        elif copy.HasField("conversion_failure") and not copy.HasField("hold"):
+            yield f"the conversion of volume {copy.volume} has failed: {copy.conversion_failure.why}; see orch status"
+        else:
+            is_copied = True
+    if is_copied:
+        yield (
+            f"volume {name} will be copied to {'btrfs' if is_on_btrfs(spec) else 'a plain directory'}, with its users "
+            "stopped. That goes on after the deploy has finished, and orch status lists the volume until it is done"
+        )
+
+
+def _node_warnings(reader: StoreReader, name: str, spec: VolumeSpec, copies: Sequence[VolumeCopy]) -> Iterator[str]:
+    allowed = _allowed_nodes(reader, name)
+    with_pool = {node.id for node in allowed if not pool_problem(node)}
+    reasons = sorted(f"{node_name(reader, node.id)}: {pool_problem(node)}" for node in allowed if pool_problem(node))
+    detail = f" ({first_few(reasons, _NAMED)})" if reasons else ""
+    if allowed and not with_pool and not copies:
+        yield f"the users of volume {name} will wait, because no node that suits them has btrfs{detail}"
+        return
+    holders = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
+    if spec.standby_ms and not (holders and all(with_pool - {holder} for holder in holders)):
+        yield (
+            f"volume {name} will have no standby, because no second node has btrfs and suits its users{detail}; "
+            "add a node, or loosen their constraints"
+        )
+
+
+def _allowed_nodes(reader: StoreReader, name: str) -> list[Node]:
+    """Returns the nodes that all users of a volume, and their pods, may run on."""
+    names = {name, *slot_patterns(name)}
+    users = (service for service in queries.services(reader) if not names.isdisjoint(_sources(service)))
+    members = (each for user in users for each in pod_services(reader, user) if not each.pending_delete)
+    rules = [Requirements.from_task(task_states.new_task(each, 1, task_id="", now_ms=0)) for each in members]
+    return [node for node in reader.all(Node) if not any(broken_rule(each, NodeInfo(node)) for each in rules)]

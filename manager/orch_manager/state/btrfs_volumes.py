@@ -1,0 +1,53 @@
+"""Finds the copies that are on btrfs or belong there, and those among them that need attention."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.protection import has_standby, policies_of
+from orch_manager.state.task_states import node_is_up
+from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, known_state
+from orch_manager.store.tables import StoreReader
+from orch_model.status.standby_problems import lacks_protection
+from orch_model.volumes.policies import slot_patterns
+from orch_model.volumes.protection import is_on_btrfs
+from orch_proto.control_pb2 import VolumeProtection
+from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
+
+
+def btrfs_copies(reader: StoreReader) -> list[VolumeCopy]:
+    """Returns the current and lost copies that have to do with btrfs. Other volumes cost nothing."""
+    copies = {copy.id: copy for copy in reader.find(VolumeCopy, btrfs=True)}
+    for record in reader.find(Volume, btrfs=True):
+        for volume in volumes_of_record(reader, record):
+            copies |= {copy.id: copy for copy in copies_of(reader, volume)}
+    return [copy for _, copy in sorted(copies.items()) if known_state(copy) in (CURRENT, LOST)]
+
+
+def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
+    """Returns whether a current copy is a subvolume and should be a plain directory, or the reverse."""
+    if known_state(copy) != CURRENT or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
+        return False
+    # The volume of a removed stack has no record. It keeps its form, which the next deploy probably wants again.
+    return any(reader.find(Volume, name=name) for name in (copy.volume, *slot_patterns(copy.volume)))
+
+
+def protection_of(reader: StoreReader, copy: VolumeCopy) -> VolumeProtection:
+    """Returns a copy with what its policies promise. A standby on a removed node is left out."""
+    policies = policies_of(reader, copy.volume)
+    found = VolumeProtection(copy=copy, standby_ms=policies.standby_ms, has_backup=policies.HasField("backup"))
+    found.needs_conversion = needs_conversion(reader, copy)
+    if copy.standby.snapshot_id and not has_standby(reader, copy):
+        for field in ("node_id", "snapshot_id", "taken_at_unix_ms"):
+            found.copy.standby.ClearField(field)
+    return found
+
+
+def troubled_volumes(reader: StoreReader, now_ms: int) -> Iterator[VolumeProtection]:
+    """Yields the copies that await a conversion, lack a recent standby, or have one and are out of reach."""
+    for copy in btrfs_copies(reader):
+        found = protection_of(reader, copy)
+        is_out_of_reach = not node_is_up(reader.get(Node, copy.node_id))
+        if lacks_protection(found, now_ms) or (found.standby_ms and is_out_of_reach):
+            yield found

@@ -1,0 +1,242 @@
+"""``snapshots`` and ``standby``: their rules, what the plan and the status say, and the conversion of a copy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from orch_manager.api.node_data import check_node_removal
+from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.state.protection import policies_of
+from orch_manager.state.volume_copies import CURRENT, copies_of
+from orch_manager.store.transaction import Transaction
+from orch_model.status.problems import ClusterProblem, find_problems
+from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, VolumeTransfer
+from orch_proto.node_pb2 import RelayCall, VolumeReport
+from orch_proto.objects_pb2 import Task, VolumeCopy
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import FailedPrecondition, ResourceExhausted
+from simulation.cluster import SimulatedCluster, stack
+from simulation.node_rig import node, running_cluster
+from simulation.reports import snapshot
+from simulation.team_rig import DEPLOYER, call_as
+from simulation.virtual_time import run
+from simulation.volume_rig import database, places, set_node2, tasks
+
+ADMIN = Caller(CallerKind.USER, "alice", user_role=UserRole.ADMIN)
+BTRFS = {"snapshots": "SNAPSHOT_METHOD_BTRFS"}
+STANDBY = {"standby_ms": 60_000}
+
+
+def shop(*services: ServiceSpec, **volumes: dict[str, Any]) -> StackSpec:
+    spec = stack(*services or [database()])
+    for name, policies in volumes.items():
+        spec.volumes.add(annotations={"name": name}, **policies)
+    return spec
+
+
+class Rig:
+    """Three nodes whose transfers are a model. The volume `data` of shop_db is on node2."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.disk = cluster.agents[2].volumes.volumes.add(name="data")
+        self.is_full = False
+        self.damages = False
+
+    @asynccontextmanager
+    async def open(self, what: str, _node_id: str, call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
+        is_write = call.HasField("volume_write")
+        if is_write and self.is_full:
+            raise ResourceExhausted(what, "the disk is full", "free some space")
+
+        async def step(*, end_of_data: bool = False) -> VolumeReport:
+            if is_write and not end_of_data:
+                self.disk.is_subvolume = call.volume_write.as_subvolume
+            return VolumeReport(fingerprint="other" if self.damages else "same")
+
+        end = AsyncMock(step=step)
+        end.reports.get.return_value = VolumeReport(fingerprint="same")
+        yield end, VolumeReport()
+
+    async def deploy(self, spec: StackSpec, wait_s: float = 20, **fields: Any) -> list[str]:
+        response = await self.cluster.manager.control._stacks.apply(ApplyStackRequest(spec=spec, prune=True, **fields))
+        await asyncio.sleep(wait_s)
+        return list(response.warnings)
+
+    async def problems(self, caller: Caller = ADMIN) -> dict[str, ClusterProblem]:
+        info = await call_as(self.cluster, caller, "ClusterInfo", ClusterInfoRequest())
+        return {each.name: each for each in find_problems(replace(snapshot(self.cluster), info=info))}
+
+    def copy(self) -> VolumeCopy:
+        (copy,) = (each for each in copies_of(self.cluster.store, "data") if each.state == CURRENT)
+        return copy
+
+    def task_id(self) -> str:
+        (task,) = tasks(self.cluster)
+        assert task.id in self.cluster.agents[2].running()
+        return task.id
+
+    async def record_standby(self) -> None:
+        def write(transaction: Transaction) -> None:
+            copy = transaction.edit(VolumeCopy, self.copy().id)
+            copy.standby.node_id, copy.standby.snapshot_id = "node1", "first"
+            copy.standby.taken_at_unix_ms = transaction.now_unix_ms
+            transaction.update(copy)
+
+        await self.cluster.store.update(write, reason="standby")
+
+    async def without_btrfs(self, *indices: int) -> None:
+        for index in indices:
+            self.cluster.agents[index].description.btrfs_problem = "btrfs-progs is missing"
+        await self.elect()
+
+    async def elect(self) -> None:
+        await self.cluster.stop()
+        await self.cluster.start()
+        await asyncio.sleep(20)
+
+
+def with_rig(scenario: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
+    async def whole() -> None:
+        with patch.dict({}):
+            rig = Rig(await running_cluster(1, stack(database(on="node2")), nodes=3))
+            await rig.deploy(shop(data={}))
+            with patch.object(TransferStreams, "open", rig.open):
+                await scenario(rig)
+            await rig.cluster.finish()
+
+    def test() -> None:
+        run(whole())
+
+    return test
+
+
+@with_rig
+async def test_a_copy_follows_its_policy_in_both_directions(rig: Rig) -> None:
+    """The deploy says so first. A rollback and the removal of the stack convert nothing."""
+    first, second, third = await rig.deploy(shop(data=STANDBY))
+    assert ("asynchronous" in first, "35 to 50 %" in second, "users stopped" in third) == (True, True, True)
+    assert rig.copy().is_subvolume
+    task_id = rig.task_id()
+    assert not await rig.deploy(shop(data=STANDBY))
+    await rig.deploy(StackSpec(name="shop"), rollback={"to_version": 2})
+    assert (policies_of(rig.cluster.store, "data").standby_ms, rig.task_id()) == (60_000, task_id)
+    assert "to a plain directory" in (await rig.deploy(shop(data={})))[-1]
+    assert not rig.copy().is_subvolume
+    assert not await rig.problems()
+    await rig.deploy(shop(data=BTRFS))
+    await rig.cluster.remove("shop")
+    await asyncio.sleep(30)
+    assert rig.copy().is_subvolume
+
+
+@with_rig
+async def test_a_failure_stops_the_users_at_most_once(rig: Rig) -> None:
+    """A lack of room stops nobody, and is retried. After a stop, not even a new leader tries again, but a user can."""
+    task_id = rig.task_id()
+    rig.is_full = rig.damages = True
+    await rig.deploy(shop(data=BTRFS))
+    assert "the disk is full" in (await rig.problems())["data"].cause
+    assert rig.task_id() == task_id
+    rig.is_full = False
+    await asyncio.sleep(60)
+    assert rig.task_id() != task_id
+    task_id = rig.task_id()
+    rig.damages = False
+    await rig.elect()
+    problem = (await rig.problems())["data"]
+    assert "differs from the original" in problem.cause
+    assert "orch volume move data node2" in problem.advice
+    assert (rig.task_id(), rig.copy().is_subvolume) == (task_id, False)
+    api = rig.cluster.manager.control._transfers
+    streams = TransferStreams(api.registry, api.broker)
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node2")
+    assert [each async for each in streams.run(api.transfer(streams, request).run(None))]
+    assert rig.copy().is_subvolume
+    assert not await rig.problems()
+
+
+@pytest.mark.long
+@with_rig
+async def test_a_conversion_waits_for_a_release_and_for_its_node(rig: Rig) -> None:
+    """The stop could fail another service's release, and a paused node would not start the users again."""
+    task_id = rig.task_id()
+    await rig.deploy(shop(database(), web := database("web", volume="files"), data={}))
+    web.task.container.image, web.update.monitor_ms = "web:2", 60_000
+    await rig.deploy(shop(database(), web, data=BTRFS), 40)
+    assert "release" in (await rig.problems())["data"].cause
+    await set_node2(rig.cluster, "PAUSE")
+    await asyncio.sleep(60)
+    assert "could not start again" in (await rig.problems())["data"].cause
+    assert rig.task_id() == task_id
+    await set_node2(rig.cluster, "ACTIVE")
+    await asyncio.sleep(100)
+    assert rig.copy().is_subvolume
+
+
+@with_rig
+async def test_a_standby_needs_all_volumes_of_a_task_in_one_place(rig: Rig) -> None:
+    """Removing it from only one of them is refused too."""
+    both = database()
+    both.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
+    with pytest.raises(FailedPrecondition, match="give wal a standby too"):
+        await rig.deploy(shop(both, data=STANDBY, wal={}))
+    everywhere = database("agent")
+    getattr(everywhere.mode, "global").SetInParent()
+    with pytest.raises(FailedPrecondition, match="has a standby, but service shop_agent is global"):
+        await rig.deploy(shop(database(), everywhere, data=STANDBY))
+    await rig.deploy(shop(both, data=STANDBY, wal=STANDBY), 0)
+    with pytest.raises(FailedPrecondition, match="give data a standby too"):
+        await rig.deploy(shop(both, data={}, wal=STANDBY))
+
+
+@pytest.mark.long
+@with_rig
+async def test_nodes_without_btrfs(rig: Rig) -> None:
+    """The plan names them. An existing volume keeps running there, and a new one goes elsewhere or waits."""
+    await rig.without_btrfs(0, 2)
+    task_id = rig.task_id()
+    services = database(), database("new", 2, volume="fresh-{{.Task.Slot}}")
+    warnings = " ".join(await rig.deploy(shop(*services, data=BTRFS, **{"fresh-{{.Task.Slot}}": STANDBY})))
+    assert "data is on node2, which has no btrfs (btrfs-progs is missing)" in warnings
+    assert "no second node has btrfs" in warnings
+    assert (rig.task_id(), places(rig.cluster, "new")) == (task_id, ["node1", "node1"])
+    pinned = database("pinned", volume="third", on="node0")
+    assert "will wait" in " ".join(await rig.deploy(shop(database(), pinned, data={}, third=BTRFS)))
+    assert "no btrfs for volume third" in tasks(rig.cluster, "pinned")[0].status.message
+
+
+@with_rig
+async def test_the_status_tells_the_truth_about_a_standby(rig: Rig) -> None:
+    """When its volume's node is down, nothing starts empty, the advice is a failover, and the standby's node stays."""
+    cluster = rig.cluster
+    await rig.deploy(shop(data=STANDBY))
+    assert (await rig.problems())["data"].summary == "has no standby"
+    await cluster.set_team("blog")
+    assert "data" not in await rig.problems(replace(DEPLOYER, team="blog"))
+    await rig.record_standby()
+    assert not await rig.problems()
+    assert not check_node_removal(cluster.store, node(cluster, "node1"), "", force=False, rejoin=False)
+    await asyncio.sleep(121)
+    assert "standby on node1 that is 2 minutes old" in (await rig.problems())["data"].summary
+    cluster.agents[2].connected = False
+    await asyncio.sleep(120)
+    problems = await rig.problems()
+    assert problems["data"].command == "orch volume failover data"
+    assert "orch volume failover data" in problems["shop_db"].advice
+    assert "orch volume failover data" in tasks(cluster)[0].status.message
+    assert "never starts empty" in " ".join(await set_node2(cluster, "DRAIN", force=True))
+    assert not any(task.node_id in ("node0", "node1") for task in cluster.store.all(Task))
+    with pytest.raises(FailedPrecondition, match="it has the standby of data"):
+        check_node_removal(cluster.store, node(cluster, "node1"), "", force=False, rejoin=False)
+    cluster.agents[2].connected = True
+    await set_node2(cluster, "ACTIVE")
