@@ -12,6 +12,7 @@ import struct
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ if sys.platform != "win32":  # the client imports the playground everywhere
 CONTROL: Final = Path("/dev/loop-control")
 #: The kernel hands out the lowest free numbers. These are valid even with 256 partitions for each device.
 _NUMBERS: Final = range(3072, 4096)
+_ATTEMPTS: Final = 32
 _SYSFS: Final = Path("/sys/block")
 
 _GET_STATUS64: Final = 0x4C05
@@ -103,7 +105,8 @@ def _attach(file: Path) -> tuple[Path, int]:
     remove_unused()
     with file.open("r+b") as backing, CONTROL.open("rb") as control:
         config = _CONFIG.pack(backing.fileno(), _BLOCK_BYTES, _AUTOCLEAR | _DIRECT_IO)
-        for number in _NUMBERS:
+        free = (number for number in _NUMBERS if not (_SYSFS / f"loop{number}").exists())
+        for number in islice(free, _ATTEMPTS):
             device = Path(f"/dev/loop{number}")
             try:
                 fcntl.ioctl(control, _ADD, number)

@@ -50,21 +50,25 @@ class PoolMonitor:
         try:
             while True:
                 used.clear()
-                if self._pool.exists():
-                    watching = watching or own_thread.submit(self._watch, stop)
-                elif not self.problem:
-                    await used.wait()
-                problem = await asyncio.to_thread(self._pool.problem)
+                exists, problem = await asyncio.to_thread(self._read)
+                if exists and watching is None:
+                    watching = own_thread.submit(self._watch, stop)
                 if problem != self.problem:
                     self.problem = problem
                     on_change()
-                if watching or not self._pool.exists():
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(until_tick_s(_INTERVAL_S)):
-                            await used.wait()
+                # A node that could have a pool but needs none has nothing to watch.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(until_tick_s(_INTERVAL_S) if exists or problem else None):
+                        await used.wait()
         finally:
             stop.set()
             own_thread.shutdown(wait=False)
+
+    def _read(self) -> tuple[bool, str]:
+        exists = False
+        with suppress(OSError):  # the problem says so
+            exists = self._pool.exists()
+        return exists, self._pool.problem()
 
     def _watch(self, stop: threading.Event) -> None:
         wait_s = 0.0
@@ -84,7 +88,8 @@ class PoolMonitor:
             return _INTERVAL_S
         self._pool.grow()
         free_bytes = self._pool.free_bytes()
-        if free_bytes < self._pool.reserve_bytes():
+        can_grow = self._pool.is_file() and not self._pool.growth_problem
+        if free_bytes < self._pool.reserve_bytes() and not can_grow:
             self._drop_snapshots()
             return _LONGEST_WAIT_S
         return min(max(free_bytes / _FASTEST_BYTES_PER_S, _SHORTEST_WAIT_S), _LONGEST_WAIT_S)

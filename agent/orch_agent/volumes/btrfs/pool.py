@@ -89,6 +89,8 @@ class Pool:
             self._require_usable()
         except VolumeError as error:
             return str(error)
+        except OSError as error:
+            return f"its pool cannot be read: {error}; check its disk"
         return ""
 
     def mount(self) -> bool:
@@ -154,7 +156,11 @@ class Pool:
         require_btrfs(needs_file=is_new and directory is None and not subvolumes.is_btrfs(self.path.parent))
         if is_new and directory is not None and not subvolumes.is_btrfs(directory):
             raise VolumeError(f"its --btrfs-dir {directory} is not a directory on btrfs", "mount that file system")
-        if is_new or self.is_mounted():
+        if is_new:
+            return
+        if self.is_mounted():
+            if os.statvfs(self.path).f_flag & os.ST_RDONLY:  # btrfs does that after an I/O error
+                raise VolumeError("its pool has become read-only", "see dmesg there, fix the cause, and reboot")
             return
         if self.is_file():
             why = f"its pool {self._file.path} is not mounted ({self._mount_problem or 'it was unmounted'})"
