@@ -160,6 +160,7 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted", "orch_node_shortage"}
         # These need a backup target. simulation/test_backups.py reads them.
         missing -= {"orch_backup_failed", "orch_backup_overdue", "orch_backup_damaged"}
+        missing -= {"orch_standby_overdue"}  # simulation/test_volume_policies.py reads it
         missing -= {"orch_service_failing_route_ratio"}  # only a failing route has it
         of_routes = ("orch_route_", "orch_certificate_failing", "orch_certificate_start_")  # these need a route
         missing = {name for name in missing if not name.startswith(of_routes)}

@@ -12,13 +12,16 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from orch_manager.api.node_data import check_node_removal
+from orch_manager.api.volume_listing import describe
+from orch_manager.observability.metrics import ObjectCollector
 from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.state.census import Census
 from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import CURRENT, copies_of
 from orch_manager.store.transaction import Transaction
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, VolumeTransfer
-from orch_proto.node_pb2 import RelayCall, VolumeReport
+from orch_proto.node_pb2 import LocalVolume, RelayCall, VolumeReport
 from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
@@ -85,6 +88,11 @@ class Rig:
         assert task.id in self.cluster.agents[2].running()
         return task.id
 
+    def gauges(self) -> dict[str, float]:
+        store, clock = self.cluster.store, self.cluster.manager.registry.clock
+        samples = (each for family in ObjectCollector(store, Census(store), clock).collect() for each in family.samples)
+        return {each.name: each.value for each in samples if each.labels.get("volume") == "data"}
+
     async def record_standby(self) -> None:
         def write(transaction: Transaction) -> None:
             copy = transaction.edit(VolumeCopy, self.copy().id)
@@ -124,7 +132,7 @@ def with_rig(scenario: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
 async def test_a_copy_follows_its_policy_in_both_directions(rig: Rig) -> None:
     """The deploy says so first. A rollback and the removal of the stack convert nothing."""
     first, second, third = await rig.deploy(shop(data=STANDBY))
-    assert ("asynchronous" in first, "35 to 50 %" in second, "users stopped" in third) == (True, True, True)
+    assert ("asynchronous" in first, "35 to 50 %" in second, "users are stopped" in third) == (True, True, True)
     assert rig.copy().is_subvolume
     task_id = rig.task_id()
     assert not await rig.deploy(shop(data=STANDBY))
@@ -221,10 +229,14 @@ async def test_the_status_tells_the_truth_about_a_standby(rig: Rig) -> None:
     cluster = rig.cluster
     await rig.deploy(shop(data=STANDBY))
     assert (await rig.problems())["data"].summary == "has no standby"
+    assert rig.gauges()["orch_standby_overdue"]
     await cluster.set_team("blog")
     assert "data" not in await rig.problems(replace(DEPLOYER, team="blog"))
     await rig.record_standby()
     assert not await rig.problems()
+    assert not rig.gauges()["orch_standby_overdue"]
+    describe(cluster.store, "node2", listed := LocalVolume(name="data"))
+    assert (listed.standby_node, listed.standby_unix_ms) == ("node1", rig.copy().standby.taken_at_unix_ms)
     assert not check_node_removal(cluster.store, node(cluster, "node1"), "", force=False, rejoin=False)
     await asyncio.sleep(121)
     assert "standby on node1 that is 2 minutes old" in (await rig.problems())["data"].summary

@@ -72,7 +72,7 @@ def _conversion(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProb
         advice += f" To try again now, which stops its users: `orch volume move {quote(copy.volume)} {quote(node)}`."
         cause = f"its conversion has failed: {failure.why}"
         return replace(about, cause=cause, advice=advice, since_unix_ms=failure.since_unix_ms)
-    cause = "its conversion begins when no release of its users' stacks is in progress"
+    cause = "its conversion is about to begin, or waits for a release in the stack of one of its users"
     return replace(about, cause=cause, advice="If a release waits, promote it or roll it back.", command="orch ps")
 
 

@@ -161,6 +161,20 @@ tests:
       - expr: count(ALERTS{alertname=~"OrchServiceCrashLoop|OrchContainerOutOfMemory"})
         eval_time: 7m
         exp_samples: []
+  - name: a standby that stays too old raises an alert
+    interval: 30s
+    input_series:
+      - series: 'orch_standby_overdue{volume="shop_data",node="node-3"}'
+        values: "1x20"
+    alert_rule_test:
+      - {eval_time: 3m, alertname: OrchStandbyOverdue, exp_alerts: []}
+      - eval_time: 7m
+        alertname: OrchStandbyOverdue
+        exp_alerts:
+          - exp_labels: {severity: page, volume: shop_data}
+            exp_annotations:
+              summary: "The standby of shop_data is missing or too old"
+              action: "Find the cause with orch status"
   - name: backups that fail, are overdue, damaged or paused raise one alert each
     interval: 30s
     input_series:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from orch_manager.control_loops.scheduler.filters import Requirements
@@ -25,13 +25,20 @@ from orch_support.text import first_few
 
 _NAMED: Final = 3
 _ASYNCHRONOUS: Final = (
-    "is asynchronous: a failover loses the writes since the last snapshot. "
+    "the standby of {} is asynchronous: a failover loses the writes since the last snapshot. "
     "If you cannot lose one commit, use the database's own replication"
 )
 _PRICE: Final = (
-    "on btrfs. In a pool file, which a node uses unless it was given a btrfs file system, "
+    "{} will be on btrfs. In a pool file, which a node uses unless it was given a btrfs file system, "
     "a database keeps only 35 to 50 % of its peak commit rate"
 )
+_NO_STANDBY: Final = "{} will no longer have a standby"
+_GOES_ON: Final = (
+    "The users are stopped for that. It goes on after the deploy has finished, "
+    "and orch status lists it until it is done"
+)
+_TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_GOES_ON}"
+_TO_PLAIN: Final = f"{{}} will be copied to a plain directory. {_GOES_ON}"
 
 
 def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list[str]:
@@ -48,50 +55,40 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
     mounted = {name for item in written if isinstance(item, Service) for name in _sources(item)}
     for name in mounted.difference(records):
         records |= {name_of(record): record for record in after.find(Volume, name=name)}
-    prices: list[str] = []
-    others: list[str] = []
+    # Each of these is said once, in this order, for all the volumes that it concerns.
+    effects: dict[str, list[str]] = {text: [] for text in (_ASYNCHRONOUS, _PRICE, _NO_STANDBY, _TO_BTRFS, _TO_PLAIN)}
+    obstacles: list[str] = []
     for name, record in sorted(records.items()):
         old, new = policies_of(reader, name), policies_of(after, name)
         if not is_on_btrfs(old) and not is_on_btrfs(new):
             continue
-        if new.standby_ms and not old.standby_ms:
-            prices.append(f"the standby of volume {name} {_ASYNCHRONOUS}")
+        if bool(old.standby_ms) != bool(new.standby_ms):
+            effects[_ASYNCHRONOUS if new.standby_ms else _NO_STANDBY].append(name)
         if not is_on_btrfs(old):
-            prices.append(f"volume {name} will be {_PRICE}")
-        if old.standby_ms and not new.standby_ms:
-            others.append(f"volume {name} no longer has a standby")
+            effects[_PRICE].append(name)
         volumes = volumes_of_record(after, record)
         copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
-        others += _conversion_warnings(after, name, new, copies)
+        reasons = [_conversion_obstacle(after, copy) for copy in copies if copy.is_subvolume != is_on_btrfs(new)]
+        if not all(reasons):
+            effects[_TO_BTRFS if is_on_btrfs(new) else _TO_PLAIN].append(name)
+        obstacles += list(filter(None, reasons))[:_NAMED]
         if is_on_btrfs(new):
-            others += _node_warnings(after, name, new, copies)
-    return prices + others
+            obstacles += _node_warnings(after, name, new, copies)
+    return [text.format(f"volume {', '.join(names)}") for text, names in effects.items() if names] + obstacles
 
 
 def _sources(service: Service) -> set[str]:
     return set(map(record_name, volume_sources(service.spec.task)))
 
 
-def _conversion_warnings(
-    reader: StoreReader, name: str, spec: VolumeSpec, copies: Iterable[VolumeCopy]
-) -> Iterator[str]:
-    is_copied = False
-    for copy in copies:
-        node = reader.get(Node, copy.node_id)
-        if node is None or copy.is_subvolume == is_on_btrfs(spec):
-            continue
-        if not copy.is_subvolume and (problem := pool_problem(node)):
-            where = f"volume {copy.volume} is on {node_name(reader, node.id)}, which has no btrfs"
-            yield f"{where} ({problem}); it stays a plain directory until you fix that, or move the volume"
-        elif copy.HasField("conversion_failure") and not copy.HasField("hold"):
-            yield f"the conversion of volume {copy.volume} has failed: {copy.conversion_failure.why}; see orch status"
-        else:
-            is_copied = True
-    if is_copied:
-        yield (
-            f"volume {name} will be copied to {'btrfs' if is_on_btrfs(spec) else 'a plain directory'}, with its users "
-            "stopped. That goes on after the deploy has finished, and orch status lists the volume until it is done"
-        )
+def _conversion_obstacle(reader: StoreReader, copy: VolumeCopy) -> str:
+    """Returns why a copy that has the wrong form will keep it, or an empty string."""
+    if not copy.is_subvolume and (problem := pool_problem(reader.get(Node, copy.node_id) or Node())):
+        where = f"volume {copy.volume} is on {node_name(reader, copy.node_id)}, which has no btrfs"
+        return f"{where} ({problem}); it stays a plain directory until you fix that, or move the volume"
+    if copy.HasField("conversion_failure") and not copy.HasField("hold"):
+        return f"the conversion of volume {copy.volume} has failed: {copy.conversion_failure.why}; see orch status"
+    return ""
 
 
 def _node_warnings(reader: StoreReader, name: str, spec: VolumeSpec, copies: Sequence[VolumeCopy]) -> Iterator[str]:

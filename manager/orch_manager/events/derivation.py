@@ -253,6 +253,9 @@ class EventDeriver:
             return _Fact(CHANGE, "restored", f"on {target}, as of {backup_time(hold.backup_time_unix_ms)}")
         if hold.is_import:
             return _Fact(CHANGE, "imported", f"to {target}")
+        if not hold.target_node_id:
+            form = "a plain directory" if held.is_subvolume else "btrfs"
+            return _Fact(CHANGE, "converted", f"to {form} on {target}")
         return _Fact(CHANGE, "moved", f"from {self._node_name(held.node_id)} to {target}")
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:

@@ -55,7 +55,8 @@ function Users({ users }) {
 }
 
 function Standby({ copy: { standby, wantsStandby } }) {
-  if (!standby) return wantsStandby ? html`<${Dot} look="wait" label="" />missing` : html`<span class="dim">no standby</span>`;
+  if (!standby && wantsStandby) return html`<${Dot} look="wait" label="" />missing`;
+  if (!standby) return html`<span class="dim">no standby</span>`;
   return html`<${NodeLink} id=${named(nodes, standby.node)?.id ?? standby.node} />, <${Age} at=${standby.at} /> ago`;
 }
 
