@@ -17,8 +17,8 @@ from orch_manager.control_loops.orchestrator import job_schedules
 from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.transaction import Transaction
+from orch_model.cron import due_times
 from orch_model.job_runs import outcome_word
-from orch_model.services.cron import due_times
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, JobRun, Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import socket_access
-from orch_model.services.cron import schedule_problems
+from orch_model.services.schedules import schedule_problems
 from orch_model.x_orch_settings import SETTINGS, ignored_labels
 from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ServiceSpec

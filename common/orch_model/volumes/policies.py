@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from orch_model.services.cron import timing_problems
+from orch_model.cron import timing_problems
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import VOLUME_NAME, is_local_driver
 from orch_model.x_orch_syntax import DURATION, Choice, Group, Part, Syntax, Text

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from orch_model.compatibility import STANDBYS_PROTOCOL_VERSION
+from typing import Final
+
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
+
+#: The first protocol version whose nodes have pools.
+POOLS_PROTOCOL_VERSION: Final = 5
 
 
 def is_on_btrfs(spec: VolumeSpec) -> bool:
@@ -31,6 +35,6 @@ def has_policy(spec: VolumeSpec) -> bool:
 
 def pool_problem(node: Node) -> str:
     """Returns why a node cannot put volumes on btrfs and what to do about it, or an empty string."""
-    if node.description.engine.protocol_version < STANDBYS_PROTOCOL_VERSION:
+    if node.description.engine.protocol_version < POOLS_PROTOCOL_VERSION:
         return "its version of orch is too old for volumes on btrfs; upgrade it with orch node upgrade"
     return node.description.btrfs_problem

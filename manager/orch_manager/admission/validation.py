@@ -29,9 +29,9 @@ from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.service_names import service_name_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
-from orch_model.services.cron import schedule_problems
 from orch_model.services.modes import JOB_MODES, most_tasks
 from orch_model.services.pods import partner_of, sharer_problems
+from orch_model.services.schedules import schedule_problems
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import REDACTED

@@ -7,7 +7,7 @@ from itertools import repeat
 from typing import Final
 
 from orch_manager.store.schema import copy_of
-from orch_model.services.cron import NEVER_MS, due_times
+from orch_model.cron import NEVER_MS, due_times
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupFailure, BackupPolicy, BackupRecord, Retention, SavedBackup
 from orch_proto.specs_pb2 import ScheduleConfig

@@ -8,7 +8,8 @@ import pytest
 from cronsim import CronSim
 
 from orch_compose.export import export_stack
-from orch_model.services.cron import due_times, schedule_problems
+from orch_model.cron import due_times
+from orch_model.services.schedules import schedule_problems
 from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import OVERLAP_QUEUE
 from unit.compose.loading import load, problems

@@ -1,4 +1,4 @@
-"""Checks schedules and computes their due times. Daylight saving follows the rules of Debian's cron."""
+"""Checks cron expressions and computes their due times. Daylight saving follows the rules of Debian's cron."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
-from orch_model.services.modes import JOB_MODES
-from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
+from orch_proto.specs_pb2 import ScheduleConfig
 
 _SHORTHANDS: Final = {
     "@hourly": "0 * * * *",
@@ -66,15 +65,6 @@ def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
                 return
         if first < second:
             repeats.append(second)
-
-
-def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yields the field, or an empty string for the whole schedule, and the problem of each wrong setting."""
-    if not spec.HasField("schedule"):
-        return
-    if spec.mode.WhichOneof("mode") not in JOB_MODES:
-        yield "", "only a job can have a schedule: set deploy.mode to replicated-job or global-job"
-    yield from timing_problems(spec.schedule.cron, spec.schedule.time_zone)
 
 
 def timing_problems(cron: str, zone: str) -> Iterator[tuple[str, str]]:

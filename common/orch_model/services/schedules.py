@@ -1,0 +1,18 @@
+"""Checks the schedule of a job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_model.cron import timing_problems
+from orch_model.services.modes import JOB_MODES
+from orch_proto.specs_pb2 import ServiceSpec
+
+
+def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yields the field, or an empty string for the whole schedule, and the problem of each wrong setting."""
+    if not spec.HasField("schedule"):
+        return
+    if spec.mode.WhichOneof("mode") not in JOB_MODES:
+        yield "", "only a job can have a schedule: set deploy.mode to replicated-job or global-job"
+    yield from timing_problems(spec.schedule.cron, spec.schedule.time_zone)
