@@ -34,3 +34,13 @@ async def run_for_stack(task: Task, function: Callable[[*_Arguments], _T], *argu
     A team's stacks count as one. Any other service or container outside a stack counts as a stack of its own.
     """
     return await run_for_client(f"stack {task.team or task.stack_id or task.service_id}", lambda: function(*arguments))
+
+
+async def run_to_the_end(work: Callable[[], _T]) -> _T:
+    """Runs a function in a thread. A cancellation waits for it, so that the clean-up finds all that it has created."""
+    running = asyncio.ensure_future(asyncio.to_thread(work))
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        await asyncio.gather(asyncio.shield(running), return_exceptions=True)
+        raise

@@ -94,6 +94,8 @@ class Playground:
     with_etcd: bool = False
     #: The quota of the members that are started from now on. 0 is etcd's default.
     etcd_quota_bytes: int = 0
+    #: The `orch` to run. The nodes run the orchd beside it.
+    program: Path = ORCH
     _index: int = field(default=0)
     _denied: tuple[str, ...] = ()
 
@@ -130,7 +132,7 @@ class Playground:
     ) -> Result:
         """Runs `orch` against a node's manager. The command must succeed unless ``ok`` is False."""
         process = subprocess.run(
-            [ORCH, *args],
+            [self.program, *args],
             capture_output=True,
             text=True,
             timeout=limit_s,

@@ -85,6 +85,7 @@ from orch_agent.task.storage import TaskStorage
 from orch_agent.volumes.btrfs.monitor import PoolMonitor
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
+from orch_agent.volumes.snapshot_calls import SnapshotCalls
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits
 from orch_agent.worker.in_use import InUse
@@ -392,6 +393,7 @@ class Agent:
             ),
             builds=self._builds,
             volumes=VolumeTransfers(self._volumes, self._in_use.mounting_tasks, restore_volume),
+            snapshots=SnapshotCalls(self._volumes, snapshotter.keep),
             backups=BackupCalls(snapshotter, self._images, self._image_workers, self._uploads),
             containers=ContainerCalls(self._runtime_link.path, controllers, file_calls, self._record_event),
         )

@@ -19,6 +19,7 @@ from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.session.calls import call_error
 from orch_agent.session.image_streams import ImageStreams
 from orch_agent.session.log_streams import LogStreams
+from orch_agent.volumes.snapshot_calls import SnapshotCalls
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_images.registry.credentials import to_login
 from orch_images.registry.errors import RegistryDenied
@@ -46,6 +47,7 @@ class RelayServer:
         images: ImageStreams,
         builds: BuildServer,
         volumes: VolumeTransfers,
+        snapshots: SnapshotCalls,
         backups: BackupCalls,
         containers: ContainerCalls,
     ) -> None:
@@ -54,6 +56,7 @@ class RelayServer:
         self._images = images
         self._builds = builds
         self._volumes = volumes
+        self._snapshots = snapshots
         self._backups = backups
         self._containers = containers
         self._image_slots = FairSlots(defaults.IMAGE_JOBS)
@@ -122,6 +125,8 @@ class RelayServer:
                 await self._builds.serve(call.image_build, client, scope, for_admin=not call.client)
             case "volume_read" | "volume_write":
                 await self._volumes.serve(call, client)
+            case "snapshot":
+                await self._snapshots.serve(call.snapshot, client)
             case "backup":
                 await self._backups.serve(call.backup, client)
             case kind if kind in KINDS:

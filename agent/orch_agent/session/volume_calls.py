@@ -50,7 +50,10 @@ class VolumeCalls:
         if call.sizes:
             for volume in volumes:
                 volume.size_bytes = tree_bytes(Path(volume.mountpoint))
-        return calls.VolumeListResult(volumes=volumes, removed=self._store.noted_removals())
+        with_snapshots = [name for name in self._store.pool.volumes_with_snapshots() if call.name in ("", name)]
+        return calls.VolumeListResult(
+            volumes=volumes, removed=self._store.noted_removals(), with_snapshots=with_snapshots
+        )
 
     def _create(self, call: calls.VolumeCreateCall) -> calls.LocalVolume:
         """Creates a volume, unless it exists."""

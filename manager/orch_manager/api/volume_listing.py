@@ -59,6 +59,7 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
             absent = (volume for volume in recorded(response.node_id) if volume not in known)
             listed.volumes.extend(LocalVolume(name=volume, driver=LOCAL, is_missing=True) for volume in absent)
             listed.ClearField("removed")
+            listed.ClearField("with_snapshots")
     for node in unasked:
         if volumes := recorded(node.id):
             response = NodeResponse(node_id=node.id, node_hostname=node.description.hostname)

@@ -241,6 +241,19 @@ class EventDeriver:
         if must_keep(new.state) and new.state != old.state:
             action = "diverged" if new.state == DIVERGED else "left behind"
             yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")
+        yield from self._standby_facts(old.standby, new.standby)
+
+    def _standby_facts(self, old: VolumeStandby, new: VolumeStandby) -> Iterator[_Fact]:
+        """Yields what has changed. That a further snapshot has arrived is not an event."""
+        node = self._node_name(new.node_id)
+        if new.node_id and not old.node_id:
+            yield _Fact(SUCCESS, "standby ready", f"on {node}")
+        elif new.node_id and new.node_id != old.node_id:
+            yield _Fact(CHANGE, "standby replaced", f"now on {node}, instead of {self._node_name(old.node_id)}")
+        elif new.node_id and old.HasField("failure") and not new.HasField("failure"):
+            yield _Fact(SUCCESS, "standby recovered", f"on {node}")
+        if new.HasField("failure") and not old.HasField("failure"):
+            yield _Fact(FAILURE, "standby failing", new.failure.why)
 
     def _transfer_fact(self, held: VolumeCopy) -> _Fact:
         hold = held.hold

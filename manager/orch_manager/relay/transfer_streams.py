@@ -54,6 +54,8 @@ class TransferStreams:
         self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
         self._group = TaskGroup()
         self._active_s = 0.0
+        #: The name of the node that has refused or gone away, if one has.
+        self.failed_node = ""
 
     async def run(self, work: Coroutine[Any, Any, None]) -> AsyncGenerator[RelayOutput]:
         """Yields what `work` sends. It is cancelled when the iteration ends or a node fails."""
@@ -104,6 +106,7 @@ class TransferStreams:
         name = node_name(self.registry.store, node_id)
         session = self.registry.sessions.get(node_id)
         if session is None:
+            self.failed_node = name
             raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
         async with self._broker.open(node_id, call) as relay:
             end = NodeEnd(relay)
@@ -124,6 +127,8 @@ class TransferStreams:
     async def _next(self, what: str, name: str, outputs: AsyncIterator[RelayOutput]) -> RelayOutput:
         output = await anext(outputs, None)
         self._active_s = self.registry.clock.monotonic_s()
+        if output is None or output.HasField("error"):
+            self.failed_node = self.failed_node or name
         if output is None or output.error.code == "UNAVAILABLE":
             raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
         if output.HasField("error"):

@@ -357,6 +357,23 @@ BACKUP_KEY_LENGTH: Final = _group.add(
     "characters that your own recovery key needs", 16, "count", "limit", "it protects the key of the root CA"
 )
 
+_group = SettingGroup("Standbys")
+STANDBY_RETRY_MS: Final = _group.add(
+    "first retry of a failed snapshot", 10_000, "ms", "default", "it doubles, up to the volume's period"
+)
+STANDBY_REPLACE_MS: Final = _group.add(
+    "failures after which a standby is replaced", 300_000, "ms", "default", "a reboot must not cost a full copy"
+)
+STANDBY_SENDS_PER_NODE: Final = _group.add(
+    "snapshots that a node sends at once", 2, "count", "limit", "and as many first copies; it receives twice as many"
+)
+STANDBY_SENDS: Final = _group.add(
+    "snapshots that the leader relays at once", 8, "count", "limit", "and as many first copies, which take longer"
+)
+SNAPSHOT_DELETION_MS: Final = _group.add(
+    "deletion of a volume's old snapshots on a node", 30_000, "ms", "limit", "the next snapshot waits for it"
+)
+
 _group = SettingGroup("Automatic failover")
 LEASE_MS: Final = _group.add("lease of a volume", 60_000, "ms", "default", "outlasts an election and a slow reconnect")
 LEASE_MARGIN_MS: Final = _group.add(

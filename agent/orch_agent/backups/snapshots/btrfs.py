@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from orch_agent.backups.snapshots.changes import apparent_bytes
 from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer
 from orch_agent.backups.snapshots.interface import Snapshotter, VolumeSnapshot
-from orch_agent.client_threads import run_for_client
+from orch_agent.client_threads import run_for_client, run_to_the_end
 from orch_agent.volumes.btrfs import subvolumes
 from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.mount_table import mount_in
@@ -21,7 +21,6 @@ from orch_images import files
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer
 
-_T = TypeVar("_T")
 #: File times have steps of up to 10 ms. A write after the snapshot must not get the time of one before it.
 _SHORTEST_PAUSE_S: Final = 0.01
 
@@ -46,7 +45,7 @@ class BtrfsSnapshotter:
             return
         cleanup = ExitStack()
         try:
-            staging = await _to_the_end(lambda: cleanup.enter_context(self._store.pool.incoming()))
+            staging = await run_to_the_end(lambda: cleanup.enter_context(self._store.pool.incoming()))
 
             def save(source: Path, volume: str) -> None:
                 subvolumes.snapshot(source, staging / volume, read_only=True)
@@ -58,7 +57,7 @@ class BtrfsSnapshotter:
             )
             yield VolumeSnapshot(directories, sizes, pause.began_at_monotonic_s, pause.duration_ms)
         finally:
-            await _to_the_end(cleanup.close)
+            await run_to_the_end(cleanup.close)
 
     async def keep(self, volumes: Sequence[str], snapshot_id: str, *, max_pause_ms: int = 0) -> Pause:
         """Adds a snapshot of each volume to the pool, all of the same moment and on disk, or adds none.
@@ -82,7 +81,7 @@ class BtrfsSnapshotter:
         try:
             return await self._snapshot(volumes, save, max_pause_ms or defaults.SNAPSHOT_MAX_PAUSE_MS)
         except BaseException:
-            await _to_the_end(undo)
+            await run_to_the_end(undo)
             raise
 
     async def _snapshot(self, volumes: Sequence[str], save: Callable[[Path, str], None], max_pause_ms: int) -> Pause:
@@ -107,7 +106,7 @@ class BtrfsSnapshotter:
 
         try:
             sources = await run_for_client("snapshots", flush)
-            return await self._freezer.run_frozen(volumes, lambda: _to_the_end(save_all), max_pause_ms)
+            return await self._freezer.run_frozen(volumes, lambda: run_to_the_end(save_all), max_pause_ms)
         except OSError as error:
             raise VolumeError(f"cannot take a snapshot: {error}", "check the node's disk, and dmesg there") from error
 
@@ -126,13 +125,3 @@ class BtrfsSnapshotter:
                 f"volume {volume} contains the btrfs subvolume {nested!r}, whose files no snapshot would have",
                 "copy them into a plain directory, and delete the subvolume",
             )
-
-
-async def _to_the_end(work: Callable[[], _T]) -> _T:
-    """Runs a function in a thread. A cancellation waits for it, so that the clean-up finds all that it has created."""
-    running = asyncio.ensure_future(asyncio.to_thread(work))
-    try:
-        return await asyncio.shield(running)
-    except asyncio.CancelledError:
-        await asyncio.gather(asyncio.shield(running), return_exceptions=True)
-        raise

@@ -354,15 +354,14 @@ class Pool:
         try:
             path.parent.mkdir(exist_ok=True)
             subvolumes.snapshot(source, path, read_only=True)
-        except FileNotFoundError:  # `delete_snapshots` has just removed the empty directory
+        except FileNotFoundError:  # `delete_snapshot` has just removed the empty directory
             path.parent.mkdir(exist_ok=True)
             subvolumes.snapshot(source, path, read_only=True)
 
-    def delete_snapshots(self, volume: str, keep: Collection[str] = ()) -> None:
-        """Deletes a volume's snapshots but those in `keep`, and those that are being sent. Raises OSError."""
-        for snapshot_id in set(self.snapshots(volume)).difference(keep):
-            with suppress(PermissionError, FileNotFoundError):
-                subvolumes.remove(self.snapshot_path(volume, snapshot_id))
+    def delete_snapshot(self, volume: str, snapshot_id: str) -> None:
+        """Deletes a snapshot, unless it is being sent. Raises OSError."""
+        with suppress(PermissionError, FileNotFoundError):
+            subvolumes.remove(self.snapshot_path(volume, snapshot_id))
         with suppress(OSError):  # some are left
             self._snapshots_of(volume).rmdir()
 

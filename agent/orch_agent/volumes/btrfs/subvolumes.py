@@ -51,6 +51,19 @@ def is_btrfs(path: Path) -> bool:
         return False
 
 
+def is_subvolume(path: Path) -> bool:
+    """Returns whether a path on btrfs is a subvolume, and not a link to one."""
+    return not path.is_symlink() and path.is_dir() and path.stat().st_ino == _TOP_INODE
+
+
+def path_in_subvolume(directory: Path) -> str:
+    """Returns a directory's path from the top of its subvolume, which need not be mounted. It ends with a slash."""
+    with _opened(directory) as descriptor:
+        arguments = bytearray(struct.pack("=QQ4080x", 0, os.fstat(descriptor).st_ino))
+        fcntl.ioctl(descriptor, _INO_LOOKUP, arguments)
+    return os.fsdecode(bytes(arguments[16:]).partition(b"\0")[0])
+
+
 def create(path: Path) -> None:
     """Creates an empty subvolume."""
     with _opened(path.parent) as parent:

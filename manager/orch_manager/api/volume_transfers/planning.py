@@ -284,12 +284,12 @@ def _with_stable_placement(reader: StoreReader, tasks: Iterable[Task]) -> list[T
 
 
 def suitable_targets(
-    reader: StoreReader, what: str, volumes: Collection[str], source: str, avoided: Collection[str] = ()
+    reader: StoreReader, what: str, volumes: Collection[str], source: str, avoided: Collection[str] = (), *, for_standby: bool = False
 ) -> list[str]:
     """Returns the nodes that could take a node's copies and their users, that of their standby or the least busy first.
 
     Without a source, the users are the services that mount the volumes. `avoided` has the IDs of nodes that are
-    about to be drained.
+    about to be drained. A node is suitable `for_standby` even if it has a copy that must be kept.
 
     Raises:
         FailedPrecondition: there is none.
@@ -305,12 +305,13 @@ def suitable_targets(
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
         name = info.node.description.hostname
         copies = [copy_on(reader, each, info.node.id) for each in volumes]
+        kept = next((copy for copy in copies if copy and must_keep(copy.state)), None)
         reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
         if reason:
             obstacles.append(_Rejection(2, f"{name} is {reason}", "add or activate a node"))
         elif any(copy and copy.state == CURRENT for copy in copies):
             obstacles.append(_Rejection(1, f"{name} has a copy of its own", "add a node"))
-        elif kept := next((copy for copy in copies if copy and must_keep(copy.state)), None):
+        elif kept and not for_standby:
             obstacles.append(_Rejection(0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif needs_pool and (problem := pool_problem(info.node)):
             obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))

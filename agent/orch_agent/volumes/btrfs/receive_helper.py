@@ -1,0 +1,173 @@
+"""A helper process that runs ``btrfs receive`` on a stream from a node that may be hostile.
+
+That program trusts its stream: it follows any path, and clones from any subvolume whose UUID it is given. It looks
+those up by their paths, so here it gets a root with only the host's programs, a staging directory and the parent.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import struct
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+import zstandard
+
+from orch_agent.charging import limit_memory
+from orch_agent.host_files import PROGRAM_FILES
+from orch_kernel import KernelError, private_root, process
+from orch_proto import defaults
+from orch_support.helper_protocol import AgentChannel, Done, HelperError, Message, serve
+
+#: How much the helper may write for each `Granted`.
+ROOM_BYTES: Final = 32 * defaults.MIB
+_POOL: Final = Path("/pool")
+_WINDOW_BYTES: Final = 8 * defaults.MIB
+_ERRORS_BYTES: Final = 500
+
+# The framing of version 1, from btrfs-progs' "Send stream format". Later versions can allocate space without data.
+_START: Final = b"btrfs-stream\0" + struct.pack("<I", 1)
+_COMMAND: Final = struct.Struct("<IH4x")  # length, type, checksum
+_COMMAND_BYTES_MAX: Final = 64 * 1024
+_NEW_SUBVOLUME: Final = (1, 2)
+_CHANGES: Final = range(3, 21)
+_END: Final = 21
+#: The metadata that a command without data is assumed to need.
+_COMMAND_COST_BYTES: Final = 4096
+
+
+class Receive(Message, frozen=True):
+    """The request to receive the compressed stream on standard input into the directory `staging`."""
+
+    program: str
+    capabilities: int
+    staging: str
+    #: Empty for a full stream.
+    parent: str
+    #: The parent's path within the subvolume that contains the pool.
+    parent_in_subvolume: str
+
+
+class NeedsRoom(Message, frozen=True):
+    """Asks for `Granted`."""
+
+    done_bytes: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+class Granted(Message, frozen=True):
+    """The pool has room for another `ROOM_BYTES`."""
+
+
+def commands(read: Callable[[int], bytes]) -> Iterator[bytes]:
+    """Yields the start of a stream and then each command, if it creates one subvolume and is complete.
+
+    Raises:
+        HelperError: it does not.
+    """
+
+    def exactly(size_bytes: int) -> bytes:
+        data = read(size_bytes)
+        if len(data) < size_bytes:
+            raise _refused("it is incomplete")
+        return data
+
+    if exactly(len(_START)) != _START:
+        raise _refused("it is not a stream of btrfs send, version 1")
+    yield _START
+    allowed: tuple[int, ...] = _NEW_SUBVOLUME
+    later = (*_CHANGES, _END)
+    kind = 0
+    while kind != _END:
+        header = exactly(_COMMAND.size)
+        size_bytes, kind = _COMMAND.unpack(header)
+        if kind not in allowed or size_bytes > _COMMAND_BYTES_MAX:
+            raise _refused(f"it has an unexpected command of type {kind}")
+        allowed = later
+        yield header + exactly(size_bytes)
+
+
+def _refused(why: str) -> HelperError:
+    advice = "the next attempt sends the whole volume; if that fails too, see dmesg on both nodes"
+    return HelperError("INVALID_ARGUMENT", f"the snapshot was refused: {why}", advice)
+
+
+def _confine(request: Receive) -> None:
+    sources = {_POOL: Path(request.staging)}
+    if request.parent:
+        # The subvolume is read-only itself. Unlike a readable directory, a writable one has no usable device nodes.
+        sources[_POOL / request.parent_in_subvolume] = Path(request.parent)
+    readable = {Path(request.program).parent, *map(Path, PROGRAM_FILES)}
+    private_root.enter(writable=sources.keys(), readable=readable, hidden=(), sources=sources)
+    process.keep_only_capabilities(request.capabilities)
+
+
+def _pass_on(write: Callable[[bytes], object], agent: AgentChannel) -> None:
+    decompressor = zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES)
+    done_bytes = 0
+    room_bytes = ROOM_BYTES
+    with open(0, "rb", buffering=0) as source, decompressor.stream_reader(source) as stream:
+        for command in commands(stream.read):
+            room_bytes -= max(len(command), _COMMAND_COST_BYTES)
+            if room_bytes < 0:
+                agent.send(NeedsRoom(done_bytes))
+                if agent.receive(Granted) is None:
+                    raise HelperError("FAILED_PRECONDITION", "the transfer was interrupted")
+                room_bytes += ROOM_BYTES
+            write(command)
+            done_bytes += len(command)
+
+
+def _receive(request: Receive, agent: AgentChannel) -> None:
+    errors = os.memfd_create("errors")
+    with subprocess.Popen(
+        [request.program, "--quiet", "receive", "-e", "-m", str(_POOL), str(_POOL)],
+        stdin=subprocess.PIPE,
+        stdout=errors,
+        stderr=errors,
+        env={},
+        preexec_fn=partial(process.prctl, process.PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509 -- one system call
+    ) as program:
+        assert program.stdin is not None
+        try:
+            with suppress(BrokenPipeError), program.stdin as pipe:  # it has failed, and says why
+                _enlarge(pipe.fileno())
+                _pass_on(pipe.write, agent)
+        except BaseException:
+            program.kill()
+            raise
+    if program.returncode:
+        start = max(os.fstat(errors).st_size - _ERRORS_BYTES, 0)
+        text = " ".join(os.pread(errors, _ERRORS_BYTES, start).decode(errors="replace").split())
+        if "No space left" in text:
+            raise HelperError("RESOURCE_EXHAUSTED", "its btrfs pool is full", "free some space there")
+        raise _refused(text or f"btrfs receive exited with status {program.returncode}")
+
+
+def _enlarge(pipe: int) -> None:
+    with suppress(OSError):
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, defaults.MIB)
+
+
+def _work(request: Receive, agent: AgentChannel) -> Done:
+    try:
+        process.prctl(process.PR_SET_PDEATHSIG, signal.SIGKILL)
+        limit_memory()
+        _enlarge(0)
+        _confine(request)
+        _receive(request, agent)
+    except zstandard.ZstdError as error:
+        raise _refused(str(error)) from error
+    except (KernelError, OSError) as error:
+        raise HelperError("FAILED_PRECONDITION", f"cannot run btrfs receive: {error}") from error
+    return Done()
+
+
+if __name__ == "__main__":
+    serve(AgentChannel.inherited(), Receive, _work)

@@ -1,0 +1,163 @@
+"""Turns a snapshot into a compressed stream of ``btrfs send``, and such a stream into a snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import shutil
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+import zstandard
+
+from orch_agent.client_threads import run_to_the_end
+from orch_agent.errors import RelayFailed
+from orch_agent.helper_process import HelperProcess, start_helper
+from orch_agent.volumes.btrfs import receive_helper, subvolumes
+from orch_agent.volumes.btrfs.pool import Pool
+from orch_agent.volumes.btrfs.receive_helper import ROOM_BYTES, Granted, NeedsRoom, Receive
+from orch_agent.volumes.btrfs.requirements import PROGRAM_PATH
+from orch_agent.volumes.errors import VolumeError
+from orch_proto import defaults
+from orch_proto.node_pb2 import VolumeSnapshot
+from orch_runtime.capabilities import capability_mask
+from orch_support.cancellation import first_error_group
+from orch_support.helper_protocol import Done
+
+#: Those for files, and CAP_SYS_ADMIN, without which the kernel does not look up the parent.
+_CAPABILITIES: Final = (
+    "CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID", "CAP_MKNOD", "CAP_SETFCAP", "CAP_SYS_ADMIN",
+)  # fmt: skip
+_EXIT_TIMEOUT_S: Final = 60.0
+_ROOM_CHECK_S: Final = 0.5
+_ERRORS_BYTES: Final = 500
+
+
+async def send(pool: Pool, snapshot: VolumeSnapshot, write: Callable[[bytes], Awaitable[None]]) -> None:
+    """Passes the stream of a snapshot to `write`.
+
+    Raises:
+        VolumeError: btrfs cannot read the snapshot or its parent.
+    """
+    arguments = await asyncio.to_thread(_send_command, pool, snapshot)
+    output, program_end = os.pipe()
+    source = os.fdopen(output, "rb", buffering=0)
+    # The default executor is too small for reads that wait for a disk.
+    thread = ThreadPoolExecutor(1, thread_name_prefix="btrfs-send")
+    try:
+        try:
+            with suppress(OSError):
+                fcntl.fcntl(output, fcntl.F_SETPIPE_SZ, defaults.MIB)
+            program = await asyncio.create_subprocess_exec(
+                *arguments, stdout=program_end, stderr=asyncio.subprocess.PIPE, env={}
+            )
+        finally:
+            os.close(program_end)
+        try:
+            compressed = zstandard.ZstdCompressor(level=1).stream_reader(source)
+            reading = thread.submit(compressed.read, defaults.RELAY_CHUNK_BYTES)
+            while data := await asyncio.wrap_future(reading):
+                reading = thread.submit(compressed.read, defaults.RELAY_CHUNK_BYTES)
+                await write(data)
+            _, errors = await program.communicate()
+        finally:
+            with suppress(ProcessLookupError):
+                program.kill()
+    finally:
+        thread.submit(source.close)
+        thread.shutdown(wait=False)
+    if program.returncode:
+        why = " ".join(errors[-_ERRORS_BYTES:].decode(errors="replace").split()) or f"status {program.returncode}"
+        raise VolumeError(f"btrfs send has failed: {why}", "check the node's disk, and dmesg there")
+
+
+async def receive(
+    pool: Pool,
+    snapshot: VolumeSnapshot,
+    read: Callable[[], Awaitable[bytes]],
+    report: Callable[[int], Awaitable[None]],
+) -> None:
+    """Adds a snapshot to the pool, complete and on disk, or leaves the pool as it was.
+
+    Args:
+        pool: this node's.
+        snapshot: its name and parent. The stream can change and read nothing else.
+        read: returns the next part of the stream, and b"" at its end. It is then called once more, and may raise.
+        report: receives the number of bytes that have been written.
+
+    Raises:
+        NoSpace: the pool has no room for it.
+        RelayFailed, VolumeError: the stream is damaged, or is not that of this snapshot.
+    """
+    cleanup = ExitStack()
+    try:
+        staging = await run_to_the_end(lambda: cleanup.enter_context(pool.incoming()))
+        request = await asyncio.to_thread(_receive_request, pool, snapshot, staging)
+        name = "the process that receives the snapshot"
+        async with (
+            start_helper(receive_helper.__name__, request, name=name, kill_wait_s=_EXIT_TIMEOUT_S) as helper,
+            first_error_group() as group,
+        ):
+            feeding = group.create_task(_feed(read, helper.input), name="snapshot-feed")
+            watching = group.create_task(_watch_room(pool), name="snapshot-room")
+            await _grant_room(pool, helper, report)
+            feeding.cancel()
+            watching.cancel()
+        await run_to_the_end(lambda: _adopt(pool, snapshot, staging / snapshot.id))
+    finally:
+        await run_to_the_end(cleanup.close)
+
+
+def _program() -> str:
+    return os.path.realpath(shutil.which("btrfs", path=PROGRAM_PATH) or "/usr/bin/btrfs")
+
+
+def _send_command(pool: Pool, snapshot: VolumeSnapshot) -> list[str]:
+    parent = ["-p", str(pool.snapshot_path(snapshot.volume, snapshot.parent_id))] if snapshot.parent_id else []
+    return [_program(), "--quiet", "send", *parent, str(pool.snapshot_path(snapshot.volume, snapshot.id))]
+
+
+def _receive_request(pool: Pool, snapshot: VolumeSnapshot, staging: Path) -> Receive:
+    parent = parent_in_subvolume = ""
+    if snapshot.parent_id:
+        path = pool.snapshot_path(snapshot.volume, snapshot.parent_id)
+        parent, parent_in_subvolume = str(path), subvolumes.path_in_subvolume(path.parent) + path.name
+    return Receive(_program(), capability_mask(_CAPABILITIES), str(staging), parent, parent_in_subvolume)
+
+
+async def _feed(read: Callable[[], Awaitable[bytes]], pipe: asyncio.StreamWriter) -> None:
+    idle_s = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
+    with suppress(BrokenPipeError, ConnectionResetError):  # the helper reports why
+        while data := await read():
+            pipe.write(data)
+            try:
+                async with asyncio.timeout(idle_s):
+                    await pipe.drain()
+            except TimeoutError:
+                raise VolumeError(f"btrfs receive has read nothing for {idle_s:g} s", "check the disk") from None
+        pipe.close()
+        await read()  # a stream can make the program wait for ever, so a caller that hangs up must be noticed
+
+
+async def _grant_room(pool: Pool, helper: HelperProcess, report: Callable[[int], Awaitable[None]]) -> None:
+    while isinstance(message := await helper.receive(NeedsRoom | Done), NeedsRoom):
+        await asyncio.to_thread(pool.require_room, ROOM_BYTES)
+        helper.send(Granted())
+        await report(message.done_bytes)
+
+
+async def _watch_room(pool: Pool) -> NoReturn:
+    """Covers what the helper cannot count: one short command can clone a file with a million extents."""
+    while True:
+        await asyncio.sleep(_ROOM_CHECK_S)
+        await asyncio.to_thread(pool.require_room, 0)
+
+
+def _adopt(pool: Pool, snapshot: VolumeSnapshot, received: Path) -> None:
+    if not subvolumes.is_subvolume(received):
+        raise RelayFailed("INVALID_ARGUMENT", "the stream is that of another snapshot", "check the other node")
+    pool.add_snapshot(received, snapshot.volume, snapshot.id)

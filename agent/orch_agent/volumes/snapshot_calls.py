@@ -1,0 +1,79 @@
+"""Serves the leader's `SnapshotCall`. node.proto describes its messages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from orch_agent.client_stream import ClientStream
+from orch_agent.errors import RelayFailed
+from orch_agent.volumes.btrfs import streams
+from orch_agent.volumes.btrfs.receive_helper import ROOM_BYTES
+from orch_agent.volumes.errors import VolumeError
+from orch_agent.volumes.leader_calls import CallerFrames, answering
+from orch_agent.volumes.store import VolumeStore
+from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult, SnapshotCall, VolumeReport, VolumeSnapshot
+
+
+class SnapshotCalls:
+    """Takes, sends, receives, lists and deletes the snapshots in the node's pool.
+
+    Args:
+        volumes: the node's volumes.
+        take: adds a snapshot with this ID of each of these volumes.
+    """
+
+    def __init__(self, volumes: VolumeStore, take: Callable[[Sequence[str], str], Awaitable[object]]) -> None:
+        self._volumes = volumes
+        self._pool = volumes.pool
+        self._take = take
+
+    async def serve(self, call: SnapshotCall, client: ClientStream) -> None:
+        """Serves a call, and sends its result or error."""
+        snapshots = call.snapshots
+        async with answering(client, RelayResult()) as inputs:
+            match call.step:
+                case SnapshotCall.STEP_LIST:
+                    await _report(client, await asyncio.to_thread(self._list, snapshots))
+                case SnapshotCall.STEP_TAKE:
+                    await asyncio.to_thread(self._require_current, snapshots)
+                    await self._take([each.volume for each in snapshots], snapshots[0].id)
+                    await _report(client)
+                case SnapshotCall.STEP_DELETE:
+                    for snapshot in snapshots:
+                        await asyncio.to_thread(self._pool.delete_snapshot, snapshot.volume, snapshot.id)
+                    await _report(client)
+                case SnapshotCall.STEP_SEND:
+                    await _report(client)
+                    await inputs.next("proceed")
+                    await streams.send(self._pool, snapshots[0], lambda data: client.send(RelayOutput(data=data)))
+                case SnapshotCall.STEP_RECEIVE:
+                    await self._receive(snapshots[0], client, inputs)
+                case _:
+                    raise RelayFailed("UNIMPLEMENTED", "it does not know this step of a snapshot", "upgrade it")
+
+    def _list(self, wanted: Sequence[VolumeSnapshot]) -> list[VolumeSnapshot]:
+        volumes = [each.volume for each in wanted]
+        return [VolumeSnapshot(volume=volume, id=each) for volume in volumes for each in self._pool.snapshots(volume)]
+
+    def _require_current(self, snapshots: Sequence[VolumeSnapshot]) -> None:
+        """A copy that has been replaced must not update a standby, even for managers that have forgotten that."""
+        for snapshot in snapshots:
+            if snapshot.generation < self._volumes.superseded_below(snapshot.volume):
+                raise VolumeError(f"its copy of {snapshot.volume} has been replaced by another", "see orch status")
+
+    async def _receive(self, snapshot: VolumeSnapshot, client: ClientStream, inputs: CallerFrames) -> None:
+        async def read() -> bytes:
+            return (await inputs.next("data", "end_of_data")).data
+
+        async def show(done_bytes: int) -> None:
+            progress = ImageTransfer(phase=ImageTransfer.PHASE_COPYING, done_bytes=done_bytes)
+            await client.send(RelayOutput(image_transfer=progress))
+
+        await asyncio.to_thread(self._pool.require_room, ROOM_BYTES)
+        await _report(client)
+        await streams.receive(self._pool, snapshot, read, show)
+
+
+async def _report(client: ClientStream, snapshots: Sequence[VolumeSnapshot] = ()) -> None:
+    await client.send(RelayOutput(volume=VolumeReport(snapshots=snapshots)))
