@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sysconfig
+import time
 import venv
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,8 +17,7 @@ from pathlib import Path
 
 from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
-from orch_proto.objects_pb2 import VolumeStandby
-from orch_proto.types_pb2 import OBJECT_KIND_VOLUME_COPY
+from orch_proto import control_pb2
 
 SHORT_DEFAULTS = {"STANDBY_MIN_PERIOD_MS": 1000, "STANDBY_RETRY_MS": 1000}
 
@@ -47,3 +47,27 @@ def standby_playground(
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         yield playground
+
+
+def standby_of(playground: Playground, volume: str) -> tuple[str, int]:
+    """Returns the host name of a volume's standby and the Unix time of its data in milliseconds, or ("", 0)."""
+    request = control_pb2.CallNodesRequest(call={"volume_list": {"name": volume}})
+    responses = playground._call_any(lambda stub: stub.CallNodes(request, timeout=20)).answers
+    copies = (copy for response in responses for copy in response.result.volume_list.volumes)
+    return next(((copy.standby_node, copy.standby_unix_ms) for copy in copies if copy.standby_node), ("", 0))
+
+
+def wait_for_standby(playground: Playground, volume: str, limit_s: float = 60.0) -> str:
+    """Waits until a volume's standby has all that was written before this call, and returns its host name."""
+    now_ms = time.time() * 1000
+
+    def find() -> str:
+        node, taken_ms = standby_of(playground, volume)
+        return node if taken_ms > now_ms else ""
+
+    return wait_for(find, f"a new standby of {volume}", limit_s)
+
+
+def snapshots_on(playground: Playground, node: int | str, volume: str) -> list[Path]:
+    """Returns the directories of a volume's snapshots on a node, oldest first."""
+    return sorted((playground.node_layout(node).state_dir / "volumes/.pool/snapshots" / volume).glob("*"))

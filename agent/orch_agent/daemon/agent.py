@@ -84,8 +84,8 @@ from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
 from orch_agent.volumes.btrfs.monitor import PoolMonitor
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.snapshot_calls import SnapshotCalls
+from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits
 from orch_agent.worker.in_use import InUse

@@ -27,6 +27,7 @@ from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
     OUT_OF_USE,
+    copies_of,
     copy_on,
     forget,
     has_usable_copy,
@@ -100,6 +101,7 @@ class VolumeCalls:
             if node in (copy.node_id, copy.node_name):
                 self._check_not_held(name, self._store.all(Node))
                 await self._record_removals({copy.node_id: [name]})
+                self._give_up_snapshots(name)
                 response = NodeResponse(node_id=copy.node_id, node_hostname=copy.node_name)
                 response.result.volume_remove.SetInParent()
                 return response
@@ -134,6 +136,8 @@ class VolumeCalls:
             held = {copy.volume for copy in held_copies(self._store)}
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
             call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
+            on_btrfs = self._store.find(VolumeCopy, btrfs=True)
+            call.volume_prune.keep.extend(copy.volume for copy in on_btrfs if copy.standby.snapshot_id)
         if call.HasField("volume_remove"):
             call.volume_remove.is_local = False
             call.volume_remove.team = current_call().caller.team
@@ -169,15 +173,35 @@ class VolumeCalls:
                 name = call.volume_remove.name
                 if not call.volume_remove.team:
                     self._accept_missing(name, responses)
-                await self._record_removals(
-                    {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
-                )
+                    self._accept_leftover(name, responses)
+                removed = {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
+                had_data = has_usable_copy(self._store, name)
+                await self._record_removals(removed)
+                # To remove just a diverged copy by its node says nothing about the standby beside it.
+                if removed and not call.volume_remove.team and (had_data or not call.volume_remove.names_copy):
+                    self._give_up_snapshots(name)
             case "volume_prune":
                 pruned = [response for response in responses if response.result.HasField("volume_prune")]
                 await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
                 # An interrupted prune may have deleted volumes without recording it.
                 check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
+
+    def _give_up_snapshots(self, name: str) -> None:
+        """Has the standby deleted, if a removal has left nothing else of a volume."""
+        snapshots = self._inventory.snapshots
+        if not copies_of(self._store, name):
+            snapshots.give_up(name, snapshots.holders(name))
+
+    def _accept_leftover(self, name: str, responses: list[NodeResponse]) -> None:
+        """Removes the snapshots of a volume that no longer exists, from a node that was down when it was removed."""
+        snapshots = self._inventory.snapshots
+        for response in responses:
+            is_leftover = response.node_id in snapshots.holders(name) and not copies_of(self._store, name)
+            if response.result.error.code == "NOT_FOUND" and is_leftover:
+                snapshots.give_up(name, [response.node_id])
+                response.result.ClearField("error")
+                response.result.volume_remove.SetInParent()
 
     def _accept_missing(self, name: str, responses: list[NodeResponse]) -> None:
         """Counts a removal as successful where only the copy's record was left."""

@@ -15,6 +15,7 @@ from typing import Final
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
+from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.state import volume_copies
 from orch_manager.state.volume_copies import CURRENT, OUT_OF_USE, REPLACED, UNUSED, known_state
 from orch_manager.store.store import Store
@@ -39,8 +40,9 @@ _SETTLE_S: Final = 60.0
 class VolumeInventory:
     """Keeps the record of copies and the nodes in step."""
 
-    def __init__(self, registry: SessionRegistry, calls: NodeCallClient) -> None:
+    def __init__(self, registry: SessionRegistry, calls: NodeCallClient, snapshots: SnapshotCleaner) -> None:
         self._registry = registry
+        self.snapshots = snapshots
         self._calls = calls
         self._store: Store = registry.store
 
@@ -102,6 +104,7 @@ class VolumeInventory:
             if not result.HasField("volume_list"):
                 return
             listed = result.volume_list
+            self.snapshots.note_listed(node_id, listed.with_snapshots)
             await self._update_notes(node_id, listed)
             changes = _differences(before, listed, names, is_pruned)
             writes = [

@@ -44,6 +44,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
     VolumeCopy,
+    VolumeStandby,
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers

@@ -23,7 +23,7 @@ from orch_manager.store.watch import Resync
 from orch_model.compatibility import is_newer
 from orch_proto import defaults
 from orch_proto.control_pb2 import UncopiedImage
-from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
+from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, ImagePullCall, NodeCall, RegistryLogin, RelayCall
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import OrchError, Unavailable, from_call_error
@@ -83,14 +83,16 @@ class ImageCopies:
             for image_id in list(self._due_s):
                 self._forget(image_id)
 
-    async def bring(self, node_id: str, image_id: str, name: str) -> None:
-        """Has a node fetch an image, unless it has it.
+    async def bring(self, node_id: str, image_id: str, name: str, login: RegistryLogin | None = None) -> None:
+        """Has a node fetch an image, unless it has it. One that is pinned as NAME@DIGEST comes from its registry.
 
         Raises:
             OrchError: the node is unreachable, or no other can supply the image.
         """
         result = await self._calls.ask(node_id, NodeCall(image_inspect=ImageInspectCall(reference=image_id)))
-        if result.image_inspect.image.id != image_id:
+        if "@" in image_id and not result.image_inspect.image.id:
+            await self._run(node_id, name, RelayCall(image_pull=ImagePullCall(reference=image_id, login=login)))
+        elif "@" not in image_id and result.image_inspect.image.id != image_id:
             await self._fetch(node_id, image_id, name)
 
     def _updated_names(self, names: dict[str, str] | None, events: Sequence[Event | Resync]) -> dict[str, str]:
@@ -156,8 +158,11 @@ class ImageCopies:
         return [node for node in nodes if node.id in found][:_COPIES]
 
     async def _fetch(self, node_id: str, image_id: str, name: str) -> None:
-        what = f"cannot copy the image {name}"
         call = RelayCall(image_fetch=ImageFetchCall(reference=name, image_id=image_id, keeps_names=True))
+        await self._run(node_id, name, call)
+
+    async def _run(self, node_id: str, name: str, call: RelayCall) -> None:
+        what = f"cannot copy the image {name}"
         try:
             with self._permits.permitting(node_id, call):
                 async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node_id, call) as relay:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
-from typing import Any, Final
+from contextlib import aclosing, asynccontextmanager, closing
+from typing import Any, Final, TypeVar
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.broker import Relay, RelayBroker
@@ -15,6 +15,7 @@ from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayIn
 from orch_rpc.errors import FailedPrecondition, Unavailable, from_call_error
 from orch_support.cancellation import TaskGroup
 
+_Result = TypeVar("_Result")
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
@@ -80,6 +81,19 @@ class TransferStreams:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
             work.close()
+
+    async def run_unattended(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+        """Works like `run` for work that has no client, and returns its result."""
+        results = []
+
+        async def keep_result() -> None:
+            results.append(await work)
+
+        with closing(work):
+            async with aclosing(self.run(keep_result())) as outputs:
+                async for _ in outputs:
+                    pass
+        return results[0]
 
     async def send(self, output: RelayOutput) -> None:
         """Sends a message to the client, waiting if it is slow."""

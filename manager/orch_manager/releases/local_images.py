@@ -37,14 +37,15 @@ def changes_local_images(event: Event) -> bool:
 
 def _images_of(items: Iterable[StoreObject | None]) -> dict[str, str]:
     names: dict[str, str] = {}
-    for spec in chain.from_iterable(map(_needed_specs, items)):
+    for spec in chain.from_iterable(map(needed_specs, items)):
         for source in all_images(spec.task.container):
             if _IMAGE_ID.fullmatch(source.image_digest):
                 names.setdefault(source.image_digest, source.image)
     return names
 
 
-def _needed_specs(item: StoreObject | None) -> Iterator[ServiceSpec]:
+def needed_specs(item: StoreObject | None) -> Iterator[ServiceSpec]:
+    """Yields what a service runs or can be rolled back to, or what the next rollback of a stack restores."""
     if isinstance(item, Service) and not item.pending_delete and not is_standalone(item):
         yield item.spec
         if can_roll_back(item):

@@ -29,6 +29,7 @@ from orch_manager.api.stacks.service import StackApi
 from orch_manager.api.streams import StreamApi
 from orch_manager.api.volume_calls import VolumeCalls
 from orch_manager.api.volume_inventory import VolumeInventory
+from orch_manager.api.volume_transfers.planning import suitable_targets
 from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
@@ -72,6 +73,8 @@ from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.policy import ManagerPolicy
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
+from orch_manager.standbys.cleaner import SnapshotCleaner
+from orch_manager.standbys.runner import StandbyParts, keep_standbys
 from orch_manager.state.autolock import current_key
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
@@ -185,7 +188,8 @@ class Manager:
         self._certificates = CertificateCheck(self.store, self._clock)
         broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
         transfers = VolumeTransferApi(self.registry, broker, calls, options.node_id)
-        inventory = VolumeInventory(self.registry, calls)
+        snapshots = SnapshotCleaner(self.registry, broker, calls, transfers.snapshot_locks)
+        inventory = VolumeInventory(self.registry, calls, snapshots)
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
         self._census = Census(self.store)
@@ -210,6 +214,8 @@ class Manager:
         backup_steps = BackupSteps(self.store, broker, options.node_id)
         backup_operations = BackupOperations(self.store, backup_steps, image_copies, cluster.backup, self._clock)
         backup_runner = BackupRunner(self.store, backup_operations, self._clock)
+        standby_nodes = partial(suitable_targets, for_standby=True)
+        standbys = StandbyParts(self.registry, broker, transfers.snapshot_locks, snapshots, image_copies, standby_nodes)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -224,6 +230,7 @@ class Manager:
                 "volume-inventory": inventory.run,
                 "image-copies": image_copies.run,
                 "backups": backup_runner.run,
+                "standbys": partial(keep_standbys, standbys),
                 "notifications": self.notifier.run,
                 "certificates": self.issuer.run,
                 "atomic-releases": AtomicRollbacks(self.store, stacks, self._clock).run,

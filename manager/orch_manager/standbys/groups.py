@@ -12,6 +12,7 @@ from orch_manager.state.volume_copies import copy_on, lost_copies, node_name
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_proto.backups_pb2 import BackupFailure
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby
 from orch_rpc.errors import FailedPrecondition
 
@@ -82,6 +83,18 @@ def record_standby(transaction: Transaction, group: StandbyGroup, standby: Volum
         copy = copy_of(copy_on(transaction, volume, group.node_id) or VolumeCopy())
         copy.standby.CopyFrom(standby)
         transaction.update(copy)
+
+
+def record_failure(transaction: Transaction, group: StandbyGroup, failure: BackupFailure) -> None:
+    """Records why an attempt has failed, unless the copies are held or replaced. The last snapshot stays on record."""
+    if not group.is_current(transaction):
+        return
+    for stored in filter(None, (copy_on(transaction, volume, group.node_id) for volume in group.volumes)):
+        copy = copy_of(stored)
+        copy.standby.failure.CopyFrom(failure)
+        copy.standby.failure.since_unix_ms = stored.standby.failure.since_unix_ms or transaction.now_unix_ms
+        if copy != stored:
+            transaction.update(copy)
 
 
 def _copies_with_data(reader: StoreReader, volume: str) -> list[VolumeCopy]:

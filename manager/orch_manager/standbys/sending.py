@@ -42,7 +42,7 @@ async def send_snapshot(
     for volume, generation in group.generations.items():
         parent = "" if in_full else max(on_source[volume] & on_target[volume], default="")
         snapshots.append(VolumeSnapshot(volume=volume, id=snapshot_id, parent_id=parent, generation=generation))
-        unneeded[volume] = outdated(registry.store, volume, on_source[volume] - {parent})
+        unneeded[volume] = outdated(registry.store, volume, source, on_source[volume] - {parent})
     async with AsyncExitStack() as stack:
         # The target comes first, so that no task is frozen for a snapshot that has nowhere to go.
         receivers = []

@@ -345,6 +345,11 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
         copy.is_leased = False  # until the new node has reported its fences
         transaction.delete(VolumeCopy, stored.id)
         transaction.create(copy)
+    for stored in transaction.find(VolumeCopy, btrfs=True):
+        if stored.standby.node_id == old_node_id:
+            copy = copy_of(stored)
+            copy.standby.node_id = new_node_id
+            transaction.update(copy)
 
 
 def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:

@@ -47,7 +47,14 @@ def serve_logs(
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
         )
         relay = RelayServer(
-            node_id="n", logs=logs, images=nothing, builds=nothing, volumes=nothing, backups=nothing, containers=nothing
+            node_id="n",
+            logs=logs,
+            images=nothing,
+            builds=nothing,
+            volumes=nothing,
+            snapshots=nothing,
+            backups=nothing,
+            containers=nothing,
         )
         server = grpc.aio.server()
         add_RelayServicer_to_server(Manager(), server)

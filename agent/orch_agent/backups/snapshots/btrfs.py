@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_agent.backups.snapshots.changes import apparent_bytes
 from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer

@@ -125,7 +125,7 @@ def _pass_on(write: Callable[[bytes], object], agent: AgentChannel) -> None:
 
 
 def _receive(request: Receive, agent: AgentChannel) -> None:
-    errors = os.memfd_create("errors")
+    errors = os.open("/tmp", os.O_TMPFILE | os.O_RDWR, 0o600)  # noqa: S108 -- a small private tmpfs
     with subprocess.Popen(
         [request.program, "--quiet", "receive", "-e", "-m", str(_POOL), str(_POOL)],
         stdin=subprocess.PIPE,

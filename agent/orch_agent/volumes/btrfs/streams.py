@@ -144,7 +144,10 @@ async def _feed(read: Callable[[], Awaitable[bytes]], pipe: asyncio.StreamWriter
 
 
 async def _grant_room(pool: Pool, helper: HelperProcess, report: Callable[[int], Awaitable[None]]) -> None:
-    while isinstance(message := await helper.receive(NeedsRoom | Done), NeedsRoom):
+    while True:
+        message: NeedsRoom | Done = await helper.receive(NeedsRoom | Done)
+        if isinstance(message, Done):
+            return
         await asyncio.to_thread(pool.require_room, ROOM_BYTES)
         helper.send(Granted())
         await report(message.done_bytes)

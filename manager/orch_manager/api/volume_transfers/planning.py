@@ -284,7 +284,13 @@ def _with_stable_placement(reader: StoreReader, tasks: Iterable[Task]) -> list[T
 
 
 def suitable_targets(
-    reader: StoreReader, what: str, volumes: Collection[str], source: str, avoided: Collection[str] = (), *, for_standby: bool = False
+    reader: StoreReader,
+    what: str,
+    volumes: Collection[str],
+    source: str,
+    avoided: Collection[str] = (),
+    *,
+    for_standby: bool = False,
 ) -> list[str]:
     """Returns the nodes that could take a node's copies and their users, that of their standby or the least busy first.
 

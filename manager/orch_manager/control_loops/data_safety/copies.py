@@ -85,7 +85,7 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
     """Returns whether the removal of a copy's node is a loss that stays on record, and that its users wait for."""
     if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
         return False
-    if is_volume_protected(reader, copy.volume):
+    if is_volume_protected(reader, copy.volume) or copy.standby.snapshot_id:
         return True
     current = (each for each in copies_of(reader, copy.volume) if each.state == CURRENT and each.id != copy.id)
     others = [each for each in current if reader.get(Node, each.node_id)]
