@@ -91,7 +91,7 @@ def test_the_way_back(shop: Playground) -> None:
     (data(shop) / "file").write_bytes(b"moved")
     assert on_standby(shop, "file") == b"moved"
     assert standby_of(shop, "shop_data")[0] == old
-    assert "standby.failed" not in shop.log_tail(15)
+    assert "was refused" not in shop.log_tail(1000)
 
 
 def test_removal(shop: Playground) -> None:

@@ -33,8 +33,8 @@ def pools(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Pool
     try:
         found = []
         for point in points:
-            script = f"mkdir {point}; truncate -s 400M {point}.img; mkfs.btrfs -qm single {point}.img; mount {point}.img {point}"
-            subprocess.run(["sh", "-ec", script], check=True, capture_output=True)
+            script = "mkdir $0; truncate -s 400M $0.img; mkfs.btrfs -qm single $0.img; mount $0.img $0"
+            subprocess.run(["sh", "-ec", script, point], check=True, capture_output=True)
             directory = point
             if request.param == "subvolume":
                 subvolumes.create(point / "@var")
@@ -72,7 +72,7 @@ def stream_of(pool: Pool, snapshot: VolumeSnapshot) -> bytes:
     return b"".join(parts)
 
 
-def ship(source: Pool, target: Pool, data: Path, name: str, parent: str = "", volume: str = "data") -> int:
+def ship(source: Pool, target: Pool, data: Path, name: str, parent: str = "", *, volume: str = "data") -> int:
     snapshot = VolumeSnapshot(volume=volume, id=name, parent_id=parent)
     source.add_snapshot(data, volume, name)
     stream = stream_of(source, snapshot)
@@ -88,7 +88,9 @@ def new_data(pool: Pool, name: str = "live") -> Path:
 
 
 def command(kind: int, attributes: dict[int, bytes | int] | None = None) -> bytes:
-    values = {key: struct.pack("<Q", each) if isinstance(each, int) else each for key, each in (attributes or {}).items()}
+    values = {
+        key: struct.pack("<Q", each) if isinstance(each, int) else each for key, each in (attributes or {}).items()
+    }
     body = b"".join(struct.pack("<HH", key, len(value)) + value for key, value in values.items())
     checksum = 0
     for byte in struct.pack("<IHI", len(body), kind, 0) + body:
@@ -178,7 +180,6 @@ def test_hostile_streams(pools: tuple[Pool, Pool], tmp_path: Path) -> None:
     for name, stream in hostile.items():
         with pytest.raises(RelayFailed) as refusal:
             receive(b, snapshot, stream)
-        print(name, refusal.value)
         assert refusal.value.code == "INVALID_ARGUMENT", name
         assert (b.snapshots("data"), list((b.path / "staging").iterdir())) == (["1"], []), name
     assert not (tmp_path / "escaped").exists()
