@@ -191,6 +191,22 @@ def test_a_power_cut_loses_nothing_that_was_synced(host: Disk) -> None:
         assert not store.inspect(f"new{number}").is_missing
 
 
+def test_a_pool_can_be_read_without_orch(host: Disk, tmp_path: Path) -> None:
+    """The guide's commands work on the disk of a host that has lost its power."""
+    store = start(host)
+    data = create(store)
+    asyncio.run(snapshotter(store).keep(["db"], "s1"))
+    write(data / "rows", b"later")
+    host.cut_power()
+    point = host.point / "mnt"
+    point.mkdir()
+    run("mount", "-o", "loop,ro", host.point / "volumes" / POOL_FILE, point)
+    assert b"snapshots/db/s1" in subprocess.check_output(["btrfs", "subvolume", "list", "-s", point])
+    run("cp", "-a", point / "snapshots/db/s1", tmp_path / "rescued")
+    assert (tmp_path / "rescued/rows").read_bytes() == b"first"
+    assert (point / "volumes" / data.name / "rows").read_bytes() == b"later"
+
+
 @pytest.mark.parametrize("host_kind", ["ext4", "btrfs"])
 def test_without_its_pool_a_volume_is_missing(tmp_path: Path, host_kind: str) -> None:
     """Nothing is created below the mount point, and a removal waits for the pool. It may return at another path."""

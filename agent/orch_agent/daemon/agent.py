@@ -304,7 +304,7 @@ class Agent:
     def _create_task_context(self, gateway: GatewayActivator) -> TaskContext:
         assigned = self._assigned_objects
         images = TaskImages(self._images, self._containers, assigned, self._pulls.pull, self._peers.fetch)
-        daemon_dirs = (str(self._options.state_dir), str(self._options.run_dir))
+        daemon_dirs = (str(self._options.state_dir), str(self._options.run_dir), str(self._volumes.pool.path))
         policy = TaskPolicy(self._node, self._records, self._options.deny, daemon_dirs, self._options.userns)
         storage = TaskStorage(
             node=self._node,

@@ -183,7 +183,8 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
         # The subdirectory `binds` is set aside for the data of bind mounts.
         if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds"):
             inner = max(path, directory, key=len)
-            parts.append(inner)
+            if not any(is_below(inner, part) for part in parts):  # as the pool usually is
+                parts.append(inner)
     return parts
 
 
