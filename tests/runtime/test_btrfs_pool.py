@@ -200,10 +200,13 @@ def test_a_pool_can_be_read_without_orch(host: Disk, tmp_path: Path) -> None:
     host.cut_power()
     point = host.point / "mnt"
     point.mkdir()
-    run("mount", "-o", "loop,ro", host.point / "volumes" / POOL_FILE, point)
+    run("mount", "-o", "loop,ro,rescue=nologreplay", host.point / "volumes" / POOL_FILE, point)
     assert b"snapshots/db/s1" in subprocess.check_output(["btrfs", "subvolume", "list", "-s", point])
     run("cp", "-a", point / "snapshots/db/s1", tmp_path / "rescued")
     assert (tmp_path / "rescued/rows").read_bytes() == b"first"
+    run("umount", point)
+    run("cp", host.point / "volumes" / POOL_FILE, host.point / "copy.img")
+    run("mount", "-o", "loop", host.point / "copy.img", point)
     assert (point / "volumes" / data.name / "rows").read_bytes() == b"later"
 
 
