@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import ORCH, Playground, command_line, unique_subnet, wait_for
+from cluster.interruptions import is_frozen, programs
+from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_playground.processes import ProcessId
 
@@ -55,17 +56,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[
 
 def volumes(cluster: Playground) -> Path:
     return cluster.node_layout(WORKER).state_dir / "volumes"
-
-
-def programs(cluster: Playground, node: int, argument: str) -> list[ProcessId]:
-    return [each for each in cluster.processes(node) if argument in command_line(each.pid)]
-
-
-def is_frozen(pid: int) -> bool:
-    groups = dict(line.split(":", 2)[1:] for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines())
-    if "freezer" in groups:
-        return Path(f"/sys/fs/cgroup/freezer{groups['freezer']}/freezer.state").read_text() == "FROZEN\n"
-    return "frozen 1" in Path(f"/sys/fs/cgroup{groups['']}/cgroup.events").read_text()
 
 
 def stop_at(cluster: Playground, step: str, node: int, task_pid: int) -> ProcessId:

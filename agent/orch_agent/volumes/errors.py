@@ -21,3 +21,7 @@ class InvalidVolumeName(VolumeError):
 
 class NoSpace(VolumeError):
     """Raised when the data would not leave the node its reserve of disk space."""
+
+
+class PauseTooLong(VolumeError):
+    """Raised when a volume's tasks were thawed before its snapshot was complete."""

@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from orch_manager.clock import Clock
 from orch_manager.control_loops.data_safety.copies import users_of_copies
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import needed_specs
 from orch_manager.standbys.groups import StandbyGroup
@@ -57,10 +57,11 @@ def images_of(reader: StoreReader, group: StandbyGroup) -> frozenset[UsedImage]:
 class StandbyImages:
     """Fetches images beside the snapshots, which must not wait for a registry. It lasts as long as `tasks`."""
 
-    def __init__(self, reader: StoreReader, copies: ImageCopies, clock: Clock, tasks: TaskGroup) -> None:
-        self._reader = reader
+    def __init__(self, registry: SessionRegistry, copies: ImageCopies, tasks: TaskGroup) -> None:
+        self._registry = registry
+        self._reader = registry.store
         self._copies = copies
-        self._clock = clock
+        self._clock = registry.clock
         self._tasks = tasks
         self._turns = asyncio.Semaphore(defaults.STANDBY_SENDS)
         #: By node and image: when to ask again. Infinite while a node fetches it.
@@ -88,6 +89,8 @@ class StandbyImages:
     async def _fetch(self, node_id: str, image: UsedImage) -> None:
         key = (node_id, image)
         wait_ms = defaults.IMAGE_COPY_RETRY_MS
+        await self._registry.wait_for_agents(node_id)
+        session = self._registry.sessions.get(node_id)
         try:
             with CancellationGuard():
                 async with self._turns:
@@ -96,6 +99,9 @@ class StandbyImages:
             self._failures.pop(key, None)
             wait_ms = defaults.IMAGE_COPIES_CHECK_MS
         except OrchError as error:
+            if session is None or self._registry.sessions.get(node_id) is not session:
+                self._due_s[key] = self._clock.monotonic_s()  # a node that restarts says nothing about its images
+                return
             _log.warning("standby.image_failed", image=image.name, node=node_id, reason=error)
             why = f"{node_name(self._reader, node_id)} lacks the image {image.name}: {error.why or error.what}"
             advice = "the snapshots go on, but a failover would have to fetch it; check its registry and its login"

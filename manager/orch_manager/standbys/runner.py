@@ -84,7 +84,7 @@ class _Runner:
         self._store = parts.registry.store
         self._clock = parts.registry.clock
         self._tasks = tasks
-        self._images = StandbyImages(self._store, parts.image_copies, self._clock, tasks)
+        self._images = StandbyImages(parts.registry, parts.image_copies, tasks)
         #: First copies have their own turns, so that they hold up no increment.
         self._first_turns, self._turns = _Turns(), _Turns()
         #: The IDs of the copies on btrfs or with a standby.

@@ -14,7 +14,7 @@ from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer
 from orch_agent.backups.snapshots.interface import Snapshotter, VolumeSnapshot
 from orch_agent.client_threads import run_for_client, run_to_the_end
 from orch_agent.volumes.btrfs import subvolumes
-from orch_agent.volumes.errors import VolumeError
+from orch_agent.volumes.errors import PauseTooLong, VolumeError
 from orch_agent.volumes.mount_table import mount_in
 from orch_agent.volumes.store import VolumeStore
 from orch_images import files
@@ -78,8 +78,16 @@ class BtrfsSnapshotter:
                 with suppress(OSError):  # the leader has it deleted later
                     subvolumes.remove(pool.snapshot_path(volume, snapshot_id))
 
+        max_pause_ms = max_pause_ms or defaults.SNAPSHOT_MAX_PAUSE_MS
         try:
-            return await self._snapshot(volumes, save, max_pause_ms or defaults.SNAPSHOT_MAX_PAUSE_MS)
+            return await self._snapshot(volumes, save, max_pause_ms)
+        except PauseTooLong as error:  # its own advice is for backups
+            await run_to_the_end(undo)
+            why = f"the snapshot needs a longer pause than {max_pause_ms / 1000:g} s, so the tasks were thawed"
+            advice = (
+                "if this lasts, the disk is too slow for the writes: move the volume, or other load, to another node"
+            )
+            raise PauseTooLong(why, advice) from error
         except BaseException:
             await run_to_the_end(undo)
             raise

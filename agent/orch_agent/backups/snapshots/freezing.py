@@ -14,7 +14,7 @@ from typing import Final
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.freeze_gate import FreezeGate
-from orch_agent.volumes.errors import VolumeError
+from orch_agent.volumes.errors import PauseTooLong, VolumeError
 from orch_agent.worker.worker import Worker
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
@@ -79,7 +79,7 @@ class TaskFreezer:
             for user in users:
                 trackers.enter_context(user.tracker.frozen())
             if not await self._finishes_frozen([user.task.id for user in users], work, max_pause_ms):
-                raise VolumeError(
+                raise PauseTooLong(
                     f"the snapshot needs a longer pause than max_pause ({max_pause_ms / 1000:g}s), so the tasks were "
                     "thawed and nothing was saved",
                     "raise x-orch.backup.max_pause, schedule the backup for a quieter time, back up a volume with the "

@@ -1,0 +1,240 @@
+"""The leader keeps standbys within their period, replaces them, and never deletes the last one."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from orch_manager.relay.image_copies import ImageCopies
+from orch_manager.standbys.groups import group_of, record_standby
+from orch_manager.standbys.snapshots import Origin, new_snapshot_id
+from orch_manager.state.volume_copies import record_restored
+from orch_proto import defaults
+from orch_proto.node_pb2 import SnapshotCall
+from orch_proto.objects_pb2 import VolumeStandby
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.errors import FailedPrecondition, NotFound
+from simulation.client_rig import client
+from simulation.standby_rig import PERIOD_S, Pools, with_pools
+from simulation.volume_rig import database
+
+TAKE, RECEIVE = SnapshotCall.STEP_TAKE, SnapshotCall.STEP_RECEIVE
+REPLACE_S = defaults.STANDBY_REPLACE_MS / 1000
+long = pytest.mark.long
+
+
+def parents(pools: Pools) -> list[str]:
+    return [call.snapshots[0].parent_id for _, call in pools.calls if call.step == RECEIVE]
+
+
+async def restart_leader(pools: Pools) -> None:
+    await pools.cluster.stop()
+    await pools.cluster.start()
+
+
+@long
+@with_pools
+async def test_it_stays_within_its_period(pools: Pools) -> None:
+    """Nothing happens without the key. Then only the first copy is full, also after an election, and one is kept."""
+    await asyncio.sleep(5)
+    assert not pools.calls
+    await pools.deploy(wait_s=5)
+    assert pools.standby().node_id == "node0"
+    await asyncio.sleep(PERIOD_S)
+    await restart_leader(pools)
+    for _ in range(PERIOD_S + 5):
+        await asyncio.sleep(1)
+        assert pools.age_s() < PERIOD_S + 3
+    assert [bool(each) for each in parents(pools)] == [False, True, True]
+    assert pools.holders() == {"node0": 1, "node2": 1}
+
+
+@with_pools
+async def test_replaced_data_has_no_standby(pools: Pools) -> None:
+    """A snapshot of the earlier generation is never recorded. The old standby goes only once there is a new one."""
+    store = pools.cluster.store
+    await pools.deploy(wait_s=5)
+    group = group_of(store, "data")
+    pools.faults["node2", TAKE] = "FAILED_PRECONDITION"
+    await store.update(partial(record_restored, volume="data", node_id="node2"), reason="import")
+    with pytest.raises(FailedPrecondition):
+        await store.update(partial(record_standby, group=group, standby=group.standby), reason="late")
+    await asyncio.sleep(5)
+    assert (pools.standby().snapshot_id, pools.standby().failure.advice) == ("", "mend it")
+    assert group.standby.snapshot_id in pools.snapshots["node0", "data"]
+    pools.faults.clear()
+    await asyncio.sleep(15)
+    assert pools.snapshots["node0", "data"] == {pools.standby().snapshot_id} != {group.standby.snapshot_id}
+
+
+@with_pools
+async def test_a_lost_copy_keeps_it(pools: Pools) -> None:
+    """Neither the removal of its node nor that of its stack deletes the standby. Only `volume rm` does."""
+    api = client(pools.cluster)
+    await pools.deploy(wait_s=5)
+    standby = pools.standby()
+    pools.cluster.agents[2].connected = False
+    await api.nodes.remove("node2", force=True)
+    await pools.cluster.remove("shop")
+    await asyncio.sleep(20)
+    await restart_leader(pools)
+    await asyncio.sleep(20)
+    assert (pools.standby(), pools.snapshots["node0", "data"]) == (standby, {standby.snapshot_id})
+    await api.volumes.remove("data", node="node2")
+    await asyncio.sleep(5)
+    assert not pools.snapshots["node0", "data"]
+
+
+@long
+@with_pools
+async def test_a_node_that_is_down_for_long_is_replaced(pools: Pools) -> None:
+    """A reboot costs no full copy. The old record stays until the new standby is complete, and nothing goes back."""
+    await pools.deploy()
+    agent = pools.cluster.agents[0]
+    agent.connected = False
+    await asyncio.sleep(REPLACE_S / 2)
+    assert "node0 cannot take a snapshot now" in pools.standby().failure.why
+    agent.connected = True
+    await asyncio.sleep(10)
+    assert (pools.standby().node_id, pools.standby().HasField("failure"), parents(pools).count("")) == (
+        "node0",
+        False,
+        1,
+    )
+    pools.full_s = 200
+    agent.connected = False
+    await asyncio.sleep(REPLACE_S + 2 * PERIOD_S)
+    assert (pools.sending, pools.standby().node_id) == (1, "node0")
+    await asyncio.sleep(200)
+    agent.connected = True
+    await asyncio.sleep(PERIOD_S + 20)
+    assert (pools.standby().node_id, set(pools.holders())) == ("node1", {"node1", "node2"})
+
+
+@long
+@with_pools
+async def test_it_follows_the_placement(pools: Pools) -> None:
+    """A change of the users or the nodes replaces it at once, whatever the period. If nothing suits, it stays."""
+    service = database()
+    await pools.deploy(service, period_s=86_400)
+    service.task.placement.constraints.append("node.id!=node0")
+    await pools.deploy(service, period_s=86_400)
+    assert (pools.standby().node_id, set(pools.holders())) == ("node1", {"node1", "node2"})
+    await client(pools.cluster).nodes.drain("node1")
+    await asyncio.sleep(REPLACE_S * 2)
+    assert "node1 is drained" in pools.standby().failure.why
+    assert (pools.standby().node_id, pools.holders()["node1"], pools.count(TAKE)) == ("node1", 1, 2)
+    await pools.deploy(database(), period_s=86_400)
+    assert (pools.standby().node_id, pools.standby().HasField("failure")) == ("node0", False)
+
+
+@long
+@with_pools
+async def test_failures(pools: Pools) -> None:
+    """A full node is passed over before any task is frozen. A failing source changes no node, and keeps two."""
+    pools.faults["node0", RECEIVE] = "RESOURCE_EXHAUSTED"
+    await pools.deploy()
+    assert (pools.standby().node_id, pools.count(TAKE)) == ("node1", 1)
+    pools.faults = {("node2", SnapshotCall.STEP_SEND): "FAILED_PRECONDITION"}
+    await asyncio.sleep(REPLACE_S * 2)
+    assert pools.standby().failure.why == "on node2: it went wrong"
+    assert pools.holders() == {"node1": 1, "node2": 2}
+    assert pools.count(TAKE) < 15
+    pools.faults = {("node1", RECEIVE): "INVALID_ARGUMENT"}
+    await asyncio.sleep(PERIOD_S + 5)
+    pools.faults.clear()
+    pools.calls.clear()
+    await asyncio.sleep(2 * PERIOD_S + 10)
+    assert [bool(each) for each in parents(pools)[:2]] == [False, True]
+    assert (pools.standby().node_id, pools.standby().HasField("failure")) == ("node1", False)
+
+
+@long
+@with_pools
+async def test_groups_and_limits(pools: Pools) -> None:
+    """Volumes that a deploy joins get one snapshot at once. First copies take turns, and hold up no increment."""
+    service = database(on="node2")
+    service.task.placement.constraints[:] = ["node.id!=node1"]
+    await pools.deploy(service)
+    service.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
+    await pools.deploy(service)
+    assert pools.standby("wal") == pools.standby() != VolumeStandby()
+    others = [database(f"db{number}", volume=f"data{number}", on="node2") for number in range(5)]
+    await pools.deploy(service, *others)
+    pools.full_s = 100
+    await pools.deploy(service, *(database(f"db{number}", volume=f"data{number}") for number in range(5)))
+    for _ in range(32):
+        await asyncio.sleep(10)
+        assert pools.age_s() < PERIOD_S + 5
+    assert all(pools.standby(f"data{number}").snapshot_id for number in range(5))
+    assert defaults.STANDBY_SENDS_PER_NODE < pools.most_sending <= 2 * defaults.STANDBY_SENDS_PER_NODE
+
+
+@long
+@with_pools
+async def test_a_move_interrupts_a_copy(pools: Pools) -> None:
+    """It does not wait for a first copy, and the leader starts none until it has ended."""
+    pools.full_s = 3600
+    await pools.deploy()
+    assert pools.sending
+    async with asyncio.timeout(100), pools.cluster.manager.control._transfers.snapshot_locks.hold("", ["data"]):
+        pools.full_s = 1
+        await asyncio.sleep(90)
+        assert (pools.sending, pools.count(TAKE)) == (0, 1)
+    await asyncio.sleep(10)
+    assert pools.holders() == {"node0": 1, "node2": 1}
+
+
+@long
+@with_pools
+async def test_a_removed_key(pools: Pools) -> None:
+    """The standby goes, but not while the volume's own node is down. Any leader cleans a node that was away."""
+    await pools.deploy()
+    standby_node, _, home = pools.cluster.agents
+    home.connected = False
+    await asyncio.sleep(30)
+    await pools.deploy(period_s=0, wait_s=60)
+    assert pools.standby().snapshot_id in pools.snapshots["node0", "data"]
+    standby_node.connected, home.connected = False, True
+    await asyncio.sleep(30)
+    assert (pools.standby(), pools.holders()) == (VolumeStandby(), {"node0": 1})
+    await restart_leader(pools)
+    standby_node.connected = True
+    await asyncio.sleep(30)
+    assert not pools.holders()
+
+
+@long
+@with_pools
+async def test_a_restored_state_deletes_nothing_that_it_does_not_know(pools: Pools) -> None:
+    """That is a snapshot from a failover to a node that is gone, and one of a volume without any record."""
+    await pools.deploy()
+    unknown = new_snapshot_id(Origin(pools.cluster.manager.registry.clock.unix_ms(), "gone"), "a")
+    for node_id, volume in (("node0", "data"), ("node1", "data"), ("node1", "later")):
+        pools.add(node_id, volume, unknown)
+    await restart_leader(pools)
+    await asyncio.sleep(3 * PERIOD_S)
+    assert sum(unknown in ids for ids in pools.snapshots.values()) == 3
+    assert pools.age_s() < PERIOD_S + 3
+
+
+@long
+@with_pools
+async def test_images(pools: Pools) -> None:
+    """The standby's node gets a new image at once. If it cannot, the snapshots go on, and the record says so."""
+    service = database()
+    with patch.object(ImageCopies, "bring") as bring:
+        await pools.deploy(service, period_s=86_400)
+        bring.side_effect = NotFound("cannot copy it", "no node has it")
+        service.task.container.image = "db:2"
+        await pools.deploy(service, period_s=86_400)
+        assert [(call.args[0], call.args[2]) for call in bring.mock_calls] == [("node0", "db:1"), ("node0", "db:2")]
+        await pools.deploy(service, wait_s=2 * PERIOD_S)
+        assert pools.standby().failure.why == "node0 lacks the image db:2: no node has it"
+        assert pools.age_s() < PERIOD_S + 10
+        bring.side_effect = None
+        await asyncio.sleep(4 * PERIOD_S)
+    assert not pools.standby().HasField("failure")
