@@ -3036,6 +3036,7 @@ class ClusterInfoResponse(_message.Message):
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
+    FAILOVER_TROUBLES_FIELD_NUMBER: _builtins.int
     UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
     EXPIRING_USERS_FIELD_NUMBER: _builtins.int
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
@@ -3099,6 +3100,10 @@ class ClusterInfoResponse(_message.Message):
         """The first few that the caller may see, of those that have failed, are damaged or are overdue."""
 
     @_builtins.property
+    def failover_troubles(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailoverTrouble]:
+        """Only the leader knows them."""
+
+    @_builtins.property
     def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
         """The first few. Members of teams get none."""
 
@@ -3142,6 +3147,7 @@ class ClusterInfoResponse(_message.Message):
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
         upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
+        failover_troubles: _abc.Iterable[Global___FailoverTrouble] | None = ...,
         uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
         expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
@@ -3149,7 +3155,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3186,6 +3192,41 @@ class VolumeProtection(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeProtection: _TypeAlias = VolumeProtection  # noqa: Y015
+
+@_typing.final
+class FailoverTrouble(_message.Message):
+    """A volume with `failover` that the leader would not switch to its standby."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    IS_DUE_FIELD_NUMBER: _builtins.int
+    HAS_LEASE_ENDED_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    node_id: _builtins.str
+    """The node that has its data."""
+    why: _builtins.str
+    is_due: _builtins.bool
+    """That node is silent, so a person must decide now."""
+    has_lease_ended: _builtins.bool
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        why: _builtins.str = ...,
+        is_due: _builtins.bool = ...,
+        has_lease_ended: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_lease_ended", b"has_lease_ended", "is_due", b"is_due", "node_id", b"node_id", "volume", b"volume", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailoverTrouble: _TypeAlias = FailoverTrouble  # noqa: Y015
 
 @_typing.final
 class UncopiedImage(_message.Message):

@@ -11,6 +11,7 @@ from orch_model.events import FAILED_OVER
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_rollback, version_has_run
 from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
+from orch_model.status.failover_problems import failover_problems
 from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
     ClusterProblem,
@@ -91,6 +92,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *user_problems(snapshot),
         *backup_problems(snapshot),
         *standby_problems(snapshot, nodes),
+        *failover_problems(snapshot),
         *nodes.values(),
         *shortages,
         *_certificates(snapshot, nodes),

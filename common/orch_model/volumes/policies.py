@@ -18,7 +18,7 @@ from orch_model.volumes.drivers import VOLUME_NAME, is_local_driver
 from orch_model.x_orch_syntax import DURATION, Choice, Group, Part, Syntax, Text
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupPolicy
-from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
+from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, FailoverPolicy, VolumeSpec
 from orch_support.units import format_duration_ms
 
 #: The value that removes a policy.
@@ -109,6 +109,15 @@ def _standby_problems(spec: VolumeSpec) -> Iterator[tuple[str, str]]:
         yield "", f"the period must be at least {format_duration_ms(defaults.STANDBY_MIN_PERIOD_MS)}"
 
 
+def _failover_problems(spec: VolumeSpec) -> Iterator[tuple[str, str]]:
+    least_ms = spec.standby_ms + defaults.FAILOVER_LOSS_ALLOWANCE_MS
+    if not spec.standby_ms:
+        yield "", "it needs a standby to switch to: add standby: 1m"
+    elif spec.failover.max_loss_ms < least_ms:
+        why = "the standby can be one period old, and the old node answers until its lease ends"
+        yield "max_loss", f"max_loss must be at least {format_duration_ms(least_ms)}, because {why}"
+
+
 POLICIES: Final = (
     Policy(
         "backup",
@@ -139,6 +148,22 @@ POLICIES: Final = (
         expected="a duration",
         example='"1m"',
         problems=_standby_problems,
+    ),
+    Policy(
+        "failover",
+        "failover",
+        Group(
+            "max_loss=DURATION",
+            FailoverPolicy(),
+            Part("max_loss", "max_loss_ms", DURATION, "the longest time whose writes may be missing afterwards"),
+            main="max_loss",
+            main_is_phrase=True,
+        ),
+        help="switches to the standby without a command; see [the guide](../guides/standbys.md)",
+        noun="failover",
+        expected="a duration",
+        example='{max_loss: "5m"}',
+        problems=_failover_problems,
     ),
 )
 POLICY_LABELS: Final = {policy.label: policy for policy in POLICIES}

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import io
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -90,6 +90,8 @@ class ClusterApi:
         self._node_id = node_id
         self._version = version
         self._peers = peers
+        #: Returns what keeps this manager, if it leads, from failing volumes over.
+        self.failover_troubles: Callable[[], Sequence[control.FailoverTrouble]] = tuple
 
     # ---- status --------------------------------------------------------------------------------------
 
@@ -245,6 +247,8 @@ class ClusterApi:
         troubled = troubled_volumes(self._store, self._clock.unix_ms())
         visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))
         response.troubled_volumes.extend(islice(visible, _LEFT_BEHIND_VOLUMES))
+        troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
+        response.failover_troubles.extend(islice(troubles, _LEFT_BEHIND_VOLUMES))
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")

@@ -57,7 +57,6 @@ from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.members.roles import should_be_manager
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pauses import with_update_paused, with_update_running
 from orch_manager.releases.pod_versions import Member, join_pod, rollbacks_of_mates
@@ -69,7 +68,7 @@ from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import owner_of, owner_of_new, stack_label
 from orch_manager.state.pods import pod_services
-from orch_manager.state.queries import kind_of, label_of, name_of
+from orch_manager.state.queries import kind_of, label_of, name_of, should_be_manager
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import PendingState, Transaction

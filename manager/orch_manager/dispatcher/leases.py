@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
+from orch_consensus.engine import Role, Suffrage
 from orch_consensus.errors import ConsensusError
+from orch_consensus.quorum import MemberStatus
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.session import AgentSession
-from orch_manager.members.roles import should_be_manager
-from orch_manager.members.view import is_leader, members_of
-from orch_manager.state.protection import policies_of
+from orch_manager.state.protection import has_enough_managers, policies_of
 from orch_manager.state.volume_copies import CURRENT, copy_on, known_state, node_name
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import copy_of
@@ -24,18 +24,13 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest, ManagerMessage
-from orch_proto.objects_pb2 import Node, VolumeCopy
+from orch_proto.objects_pb2 import VolumeCopy
 from orch_rpc.errors import Unavailable
 from orch_support import loggers
 from orch_support.waiting import wait_until
 
 _log = loggers.get("leases")
 _RETRY_S: Final = 0.5
-
-
-def has_enough_managers(reader: StoreReader) -> bool:
-    """Returns whether the cluster can lose a manager. If not, a lease would add a way to fail."""
-    return sum(map(should_be_manager, reader.find(Node, manages=True))) >= defaults.FAILOVER_MANAGERS
 
 
 def has_failover(reader: StoreReader, copy: VolumeCopy) -> bool:
@@ -75,7 +70,7 @@ class Leases:
 
     def _still_leads(self, term: int | None) -> bool:
         status = self._store.engine.status()
-        return is_leader(status) and status.term == term == self._term
+        return status.role is Role.LEADER and status.term == term == self._term
 
     # ---- renewals ------------------------------------------------------------------------------------
 
@@ -85,10 +80,14 @@ class Leases:
             session.send(ManagerMessage(leases=LeaseAnswer(is_prompt=True)))
 
     def attached(self, node_id: str) -> None:
-        """Prompts a node that has a new session, if it has a copy that needs a lease or is recorded with one."""
-        copies = self._store.find(VolumeCopy, node_id=node_id)
-        if any(copy.is_leased or has_failover(self._store, copy) for copy in copies):
+        """Prompts a node that has a new session, if it is recorded with a lease. It may have lost its marks."""
+        if any(copy.is_leased for copy in self._store.find(VolumeCopy, node_id=node_id)):
             self.prompt(node_id)
+
+    def offer(self, copy: VolumeCopy) -> None:
+        """Prompts the node of a copy that should have a lease, and has none. A node that has one asks by itself."""
+        if not copy.is_leased and copy.volume in self.wanted(self._store, copy.node_id):
+            self.prompt(copy.node_id)
 
     def wanted(self, reader: StoreReader, node_id: str) -> set[str]:
         """Returns the volumes that a node should have a lease for."""
@@ -225,9 +224,12 @@ class Leases:
 
     async def daemon_exits(self, node_id: str) -> None:
         """Lifts all fences if the quorum depends on a manager whose daemon is being stopped or restarted."""
-        members = members_of(self._store.engine)
-        is_manager = any(each.member.node_id == node_id for each in members)
-        if is_manager and not self._store.engine.quorum.failure_tolerance(each.quorum_status for each in members):
+        status = self._store.engine.status()
+        reachable = {status.member_id, *(peer.raft_id for peer in status.peers if peer.reachable)}
+        voters = [member for member in status.members if member.suffrage is Suffrage.VOTER]
+        members = [MemberStatus(each.raft_id, votes=True, reachable=each.raft_id in reachable) for each in voters]
+        is_counted = any(each.node_id == node_id and each.raft_id in reachable for each in voters)
+        if is_counted and not self._store.engine.quorum.failure_tolerance(members):
             self._paused_until_s = self._clock.monotonic_s() + defaults.LEASE_MS / 1000
             await self._lift_all(but=node_id)
 

@@ -13,8 +13,9 @@ from orch_manager.engines import datastore_access, peer_node_id
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.changes import MembershipChanger
-from orch_manager.members.roles import Roles, should_be_manager
+from orch_manager.members.roles import Roles
 from orch_manager.state.autolock import current_key
+from orch_manager.state.queries import should_be_manager
 from orch_manager.store.store import Store
 from orch_manager.upgrade.converter import check_manager_version
 from orch_proto import defaults

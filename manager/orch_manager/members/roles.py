@@ -5,16 +5,9 @@ from __future__ import annotations
 from orch_consensus.engine import ConsensusEngine
 from orch_manager.engines import datastore_access
 from orch_manager.members.view import MemberView, members_of
+from orch_manager.state.queries import should_be_manager
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
-from orch_proto.specs_pb2 import NodeRole
-
-
-def should_be_manager(node: Node | None) -> bool:
-    """Returns whether a node exists and its desired role is manager."""
-    if node is None:
-        return False
-    return (node.spec.desired_role or node.role) == NodeRole.NODE_ROLE_MANAGER
 
 
 class Roles:

@@ -74,6 +74,7 @@ from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.policy import ManagerPolicy
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.standbys.cleaner import SnapshotCleaner
+from orch_manager.standbys.failovers import AutomaticFailovers
 from orch_manager.standbys.runner import StandbyParts, keep_standbys
 from orch_manager.state.autolock import current_key
 from orch_manager.state.census import Census
@@ -216,6 +217,8 @@ class Manager:
         backup_runner = BackupRunner(self.store, backup_operations, self._clock)
         standby_nodes = partial(suitable_targets, for_standby=True)
         standbys = StandbyParts(self.registry, broker, transfers.snapshot_locks, snapshots, image_copies, standby_nodes)
+        failovers = AutomaticFailovers(self.store, self.registry.leases, transfers.fail_over, self._clock)
+        cluster.failover_troubles = lambda: failovers.troubles
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -231,6 +234,7 @@ class Manager:
                 "image-copies": image_copies.run,
                 "backups": backup_runner.run,
                 "standbys": partial(keep_standbys, standbys),
+                "failovers": failovers.run,
                 "notifications": self.notifier.run,
                 "certificates": self.issuer.run,
                 "atomic-releases": AtomicRollbacks(self.store, stacks, self._clock).run,

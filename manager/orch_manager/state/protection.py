@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from orch_manager.state.owners import owner_by_name
+from orch_manager.state.queries import should_be_manager
 from orch_manager.store.tables import StoreReader
 from orch_model.volumes.policies import slot_patterns
 from orch_model.volumes.protection import has_policy, is_protected
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 
@@ -27,3 +29,8 @@ def is_volume_protected(reader: StoreReader, volume: str) -> bool:
 def has_standby(reader: StoreReader, copy: VolumeCopy) -> bool:
     """Returns whether a node of the cluster has received a snapshot of a copy. That node may be down."""
     return bool(copy.standby.snapshot_id) and reader.get(Node, copy.standby.node_id) is not None
+
+
+def has_enough_managers(reader: StoreReader) -> bool:
+    """Returns whether the cluster can lose a manager. If not, a lease would only add a way to fail."""
+    return sum(map(should_be_manager, reader.find(Node, manages=True))) >= defaults.FAILOVER_MANAGERS

@@ -308,3 +308,10 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
         return all(_matches(reader, key, values, item) for key, values in desired.items())
 
     return matches
+
+
+def should_be_manager(node: Node | None) -> bool:
+    """Returns whether a node exists and its desired role is manager."""
+    if node is None:
+        return False
+    return (node.spec.desired_role or node.role) == NodeRole.NODE_ROLE_MANAGER

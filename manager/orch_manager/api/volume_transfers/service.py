@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from orch_manager.api.volume_transfers.archives import Export, Import
 from orch_manager.api.volume_transfers.conversions import Conversion, Conversions, is_conversion
-from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun
+from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun, fail_over
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
@@ -71,6 +71,10 @@ class VolumeTransferApi:
         if is_conversion(self.registry.store, request):
             return Conversion(self._parts, streams, request)
         return _KINDS[request.kind](self._parts, streams, request)
+
+    async def fail_over(self, volume: str, snapshot_id: str) -> None:
+        """Switches a volume's group to a snapshot on its standby, without a client. Raises OrchError."""
+        await fail_over(self._parts, volume, snapshot_id=snapshot_id)
 
     async def plan_restore(self, request: VolumeTransfer) -> RestorePlan:
         """Returns what a restore or a failover would do, and raises its errors."""
