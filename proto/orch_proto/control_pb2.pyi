@@ -3037,6 +3037,7 @@ class ClusterInfoResponse(_message.Message):
     UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
     FAILOVER_TROUBLES_FIELD_NUMBER: _builtins.int
+    LEASED_VOLUMES_FIELD_NUMBER: _builtins.int
     UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
     EXPIRING_USERS_FIELD_NUMBER: _builtins.int
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
@@ -3104,6 +3105,10 @@ class ClusterInfoResponse(_message.Message):
         """Only the leader knows them."""
 
     @_builtins.property
+    def leased_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first volumes whose users need a leader to answer."""
+
+    @_builtins.property
     def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
         """The first few. Members of teams get none."""
 
@@ -3148,6 +3153,7 @@ class ClusterInfoResponse(_message.Message):
         upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
         failover_troubles: _abc.Iterable[Global___FailoverTrouble] | None = ...,
+        leased_volumes: _abc.Iterable[_builtins.str] | None = ...,
         uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
         expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
@@ -3155,7 +3161,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

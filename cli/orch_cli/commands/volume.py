@@ -43,7 +43,9 @@ def _size(volume: LocalVolume) -> str:
 
 def _standby(volume: LocalVolume) -> str:
     if volume.standby_node:
-        return f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}"
+        return f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}" + (
+            ", automatic" if volume.is_leased else ""
+        )
     return "missing" if volume.standby_ms else "none"
 
 

@@ -8,10 +8,13 @@ from shlex import quote
 from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
 
 
-def failover_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[ClusterProblem]:
     """Yields the problems. None follows from that of a node: it comes later, and needs a message of its own."""
+    if snapshot.info.no_leader_for_ms:
+        yield from (_without_leader(snapshot, volume, no_leader_key) for volume in snapshot.info.leased_volumes)
     for trouble in snapshot.info.failover_troubles:
         node = snapshot.node_name(trouble.node_id)
         stack = stack_of_volume(snapshot, trouble.volume)
@@ -42,3 +45,18 @@ def failover_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             f"orch volume failover {quote(trouble.volume)}",
             stack=stack,
         )
+
+
+def _without_leader(snapshot: Snapshot, volume: str, no_leader_key: str) -> ClusterProblem:
+    return ClusterProblem(
+        f"volume/{volume}/lease",
+        Severity.CRITICAL,
+        "volume",
+        volume,
+        f"has failover, so its users stop answering after {defaults.LEASE_MS // 1000} s without a leader",
+        "only a leader with a quorum renews its lease",
+        "Restore the quorum. They then answer again without a restart.",
+        "orch --stale cluster info",
+        caused_by=no_leader_key,
+        stack=stack_of_volume(snapshot, volume),
+    )

@@ -92,7 +92,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *user_problems(snapshot),
         *backup_problems(snapshot),
         *standby_problems(snapshot, nodes),
-        *failover_problems(snapshot),
+        *failover_problems(snapshot, NO_LEADER),
         *nodes.values(),
         *shortages,
         *_certificates(snapshot, nodes),

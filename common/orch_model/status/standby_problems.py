@@ -94,10 +94,13 @@ def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem
     age = duration(max(0, snapshot.now_unix_ms - standby.taken_at_unix_ms))
     about = replace(about, summary=f"has a standby on {target} that is {age} old")
     if copy.node_id in snapshot.down:
+        advice = f"Bring {source} back, or go on from the standby, without the later writes."
+        if copy.is_leased and all(each.volume != copy.volume for each in snapshot.info.failover_troubles):
+            advice = f"It fails over by itself when its lease has ended, unless {source} comes back first."
         return replace(
             about,
             cause=failure.why or f"{source}, which has its data, is down",
-            advice=f"Bring {source} back, or go on from the standby, without the later writes.",
+            advice=advice,
             command=f"orch volume failover {quote(copy.volume)}",
             since_unix_ms=standby.taken_at_unix_ms,
         )

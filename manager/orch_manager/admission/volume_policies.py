@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 
 from orch_manager.admission import validation
+from orch_manager.admission.failovers import check_fence, check_new_failover
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
 from orch_manager.state.backups import settings_of, volumes_of_record
@@ -56,6 +57,8 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
         if _is_lasting(service) and service.spec.task.container.mounts:
             _check_user(after, service, what)
             _check_group(after, service, what)
+        if _is_lasting(service):  # even without mounts, it may share the network of a task with a lease
+            check_fence(after, service, what)
 
 
 def _is_lasting(service: Service) -> bool:
@@ -66,6 +69,8 @@ def _check_change(reader: StoreReader, old: VolumeSpec, record: Volume, what: st
     if record.spec.HasField("backup") and not old.HasField("backup") and settings_of(reader) is None:
         why = f"volume {name_of(record)} asks for a backup, and the cluster has no backup target"
         raise FailedPrecondition(what, why, "an administrator sets one with: orch backup target URL")
+    if record.spec.HasField("failover") and not old.HasField("failover"):
+        check_new_failover(reader, record, what)
     if is_protected(old) or not is_protected(record.spec):
         return
     for volume in volumes_of_record(reader, record):

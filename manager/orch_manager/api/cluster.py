@@ -26,11 +26,11 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import queries
-from orch_manager.state.btrfs_volumes import troubled_volumes
+from orch_manager.state.btrfs_volumes import btrfs_copies, troubled_volumes
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
-from orch_manager.state.volume_copies import LOST, has_usable_copy, known_state
+from orch_manager.state.volume_copies import CURRENT, LOST, has_usable_copy, known_state
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.findings import upgrade_findings
@@ -247,6 +247,10 @@ class ClusterApi:
         troubled = troubled_volumes(self._store, self._clock.unix_ms())
         visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))
         response.troubled_volumes.extend(islice(visible, _LEFT_BEHIND_VOLUMES))
+        leased = (copy.volume for copy in btrfs_copies(self._store) if copy.is_leased and copy.state == CURRENT)
+        response.leased_volumes.extend(
+            islice((name for name in leased if is_name_visible(self._store, Volume, name)), _LEFT_BEHIND_VOLUMES)
+        )
         troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
         response.failover_troubles.extend(islice(troubles, _LEFT_BEHIND_VOLUMES))
         for node in nodes:

@@ -27,6 +27,7 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     is_owned = backups is not None and backups.last.team == owner_by_name(reader, Volume, volume.name)
     volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_owned else 0
     volume.standby_ms = policies_of(reader, volume.name).standby_ms if volume.state in (CURRENT, LOST) else 0
+    volume.is_leased = copy.is_leased and copy.state == CURRENT
     is_sent = has_standby(reader, copy)
     volume.standby_node = node_name(reader, copy.standby.node_id) if is_sent else ""
     volume.standby_unix_ms = copy.standby.taken_at_unix_ms if is_sent else 0
