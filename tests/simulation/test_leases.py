@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,10 +15,14 @@ from orch_agent.errors import TaskFailure
 from orch_consensus.errors import ConsensusError, DatastoreError
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, VolumeCopy
-from orch_proto.specs_pb2 import NODE_ROLE_WORKER
-from orch_rpc.errors import Unavailable
+from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, StackSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND
+from orch_rpc.errors import OrchError, Unavailable
+from simulation.cluster import stack
 from simulation.lease_rig import OLD, STANDBY, VOLUME, LeaseRig, leased, new_user, now_s
+from simulation.node_rig import running_cluster
 from simulation.virtual_time import run
+from simulation.volume_rig import database
 
 
 def simulated(scenario: Callable[[LeaseRig], Awaitable[None]]) -> Callable[[Path], None]:
@@ -276,3 +281,44 @@ def test_no_order_of_faults_lets_both_sides_answer(tmp_path: Path, seeds: range)
 
     outcomes = [run(scenario(seed)) for seed in seeds]
     assert any(outcomes)
+
+
+# ---- admission ---------------------------------------------------------------------------------------
+
+
+def with_failover(*services: ServiceSpec, standby_ms: int = 60_000, max_loss_ms: int = 180_000) -> StackSpec:
+    spec = stack(*services)
+    spec.volumes.add(annotations={"name": VOLUME}, standby_ms=standby_ms, failover={"max_loss_ms": max_loss_ms})
+    return spec
+
+
+def database_with(**container: Any) -> ServiceSpec:
+    spec = database()
+    spec.task.container.MergeFrom(ContainerSpec(**container))
+    return spec
+
+
+def test_failover_is_refused_where_it_would_not_be_safe() -> None:
+    """Each refusal names its cause."""
+    socket = {"type": MOUNT_TYPE_BIND, "source": "/srv/sockets", "target": "/run/postgresql"}
+    refused = {
+        "needs a standby": with_failover(database(), standby_ms=0),
+        "at least 3m": with_failover(database(), max_loss_ms=179_000),
+        "is privileged": with_failover(database_with(privileges={"privileged": True})),
+        "has cap_add NET_ADMIN": with_failover(database_with(cap_add=["net_admin"])),
+        "writable bind mount /srv/sockets": with_failover(database_with(mounts=[socket])),
+    }
+
+    async def scenario() -> None:
+        cluster = await running_cluster(1, stack(), nodes=2)
+        with pytest.raises(OrchError, match="needs 3 managers"):
+            await cluster.apply(with_failover(database()))
+        await cluster.finish()
+        cluster = await running_cluster(1, stack(), nodes=3)
+        for message, spec in refused.items():
+            with pytest.raises(OrchError, match=message):
+                await cluster.apply(spec)
+        await cluster.apply(with_failover(database_with(mounts=[socket | {"read_only": True}])))
+        await cluster.finish()
+
+    run(scenario())
