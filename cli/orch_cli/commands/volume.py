@@ -43,9 +43,8 @@ def _size(volume: LocalVolume) -> str:
 
 def _standby(volume: LocalVolume) -> str:
     if volume.standby_node:
-        return f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}" + (
-            ", automatic" if volume.is_leased else ""
-        )
+        automatic = ", automatic" if volume.is_leased else ""
+        return f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}{automatic}"
     return "missing" if volume.standby_ms else "none"
 
 
