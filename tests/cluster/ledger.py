@@ -36,7 +36,7 @@ services:
         chmod +x /www/cgi-bin/add
         exec httpd -f -h /www
     stop_signal: KILL
-    healthcheck: {{test: [CMD-SHELL, "ping -c1 -W5 $$(ip route | awk '/default/ {{print $$3}}')"], interval: 1s}}
+    healthcheck: {{test: [CMD-SHELL, "! ping -c1 -W1 $$(ip route | awk '/default/ {{print $$3}}') 2>&1 | grep permitted"], interval: 1s}}
     ports: [{{target: 80, published: {_PORT}, mode: host}}]
     volumes: [data:/data]
 volumes:

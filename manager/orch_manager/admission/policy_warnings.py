@@ -19,6 +19,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.volumes.policies import record_name, slot_patterns
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_support.text import first_few
@@ -31,6 +32,10 @@ _ASYNCHRONOUS: Final = (
 _PRICE: Final = (
     "{} will be on btrfs. In a pool file, which a node uses unless it was given a btrfs file system, "
     "a database keeps only 35 to 50 % of its peak commit rate"
+)
+_LEASE: Final = (
+    "with failover, the users of {} stop answering when their node has not reached "
+    f"a quorum of the managers for {defaults.LEASE_MS // 1000} s"
 )
 _NO_STANDBY: Final = "{} will no longer have a standby"
 _GOES_ON: Final = (
@@ -56,7 +61,8 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
     for name in mounted.difference(records):
         records |= {name_of(record): record for record in after.find(Volume, name=name)}
     # Each of these is said once, in this order, for all the volumes that it concerns.
-    effects: dict[str, list[str]] = {text: [] for text in (_ASYNCHRONOUS, _PRICE, _NO_STANDBY, _TO_BTRFS, _TO_PLAIN)}
+    texts = (_ASYNCHRONOUS, _PRICE, _LEASE, _NO_STANDBY, _TO_BTRFS, _TO_PLAIN)
+    effects: dict[str, list[str]] = {text: [] for text in texts}
     obstacles: list[str] = []
     for name, record in sorted(records.items()):
         old, new = policies_of(reader, name), policies_of(after, name)
@@ -64,6 +70,8 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
             continue
         if bool(old.standby_ms) != bool(new.standby_ms):
             effects[_ASYNCHRONOUS if new.standby_ms else _NO_STANDBY].append(name)
+        if new.HasField("failover") and not old.HasField("failover"):
+            effects[_LEASE].append(name)
         if not is_on_btrfs(old):
             effects[_PRICE].append(name)
         volumes = volumes_of_record(after, record)
