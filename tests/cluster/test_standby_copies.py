@@ -96,6 +96,6 @@ def test_the_way_back(shop: Playground) -> None:
 
 def test_removal(shop: Playground) -> None:
     """No snapshot outlives its volume."""
-    shop.orch("stack", "rm", "--volumes", "--yes", "shop")
+    shop.orch("stack", "rm", "--volumes", "--force", "shop")
     for node in shop.nodes:
         wait_for(lambda node=node: not snapshots_on(shop, node.number, "shop_data"), "the snapshots to go")  # type: ignore[misc]
