@@ -11,9 +11,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
-from cluster.standbys import wait_for_standby
-
 from cluster.playground_driver import Playground, wait_for
+from cluster.standbys import wait_for_standby
 from orch_proto import control_pb2
 from orch_proto.node_pb2 import LocalVolume
 

@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster.standbys import standby_playground
 
 from cluster.ledger import SHORT_LEASE, STACK, add_row, listed_copies, wait_for_lease, writing
 from cluster.playground_driver import Playground, wait_for
+from cluster.standbys import standby_playground
 
 pytestmark = pytest.mark.long
 

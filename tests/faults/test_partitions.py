@@ -6,10 +6,10 @@ import os
 from pathlib import Path
 
 import pytest
-from cluster.standbys import standby_playground
 
 from cluster.ledger import SHORT_LEASE, STACK, VOLUME, rows_on, wait_for_lease, writing
 from cluster.playground_driver import Playground, wait_for
+from cluster.standbys import standby_playground
 
 ROUNDS = int(os.environ.get("ORCH_TEST_PARTITIONS") or 20)
 FAULTS = ("none", "orchd", "leader", "network", "one-way")
