@@ -28,8 +28,10 @@ from orch_agent.volumes.btrfs import subvolumes
 from orch_agent.volumes.btrfs.monitor import PoolMonitor
 from orch_agent.volumes.btrfs.pool import POOL_FILE, PoolOptions
 from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeInUse
+from orch_agent.volumes.reading import fingerprint
 from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_images.store import ImageStore
+from orch_proto import defaults
 from orch_proto.defaults import MIB
 from orch_proto.node_pb2 import ImageTransfer
 from orch_support import loop_devices
@@ -275,6 +277,17 @@ def test_a_nested_subvolume_fails_the_snapshot_of_its_group(host: Disk) -> None:
     assert subvolume_count(store) == 1
 
 
+def test_a_move_tells_the_files_of_nested_subvolumes_apart(host: Disk, tmp_path: Path) -> None:
+    """Their inode numbers are the same, but they are not links to one file."""
+    data = create(start(host))
+    for name in ("a", "b"):
+        subvolumes.create(data / name)
+        write(data / name / "file", name.encode())
+        os.link(data / name / "file", data / name / "link")
+    run("cp", "-a", data, tmp_path / "copy")
+    assert fingerprint(str(data), lambda _size: None) == fingerprint(str(tmp_path / "copy"), lambda _size: None)
+
+
 def test_a_mount_in_a_subvolume_is_neither_skipped_nor_emptied(host: Disk) -> None:
     """A snapshot and a removal both refuse."""
     store = start(host)
@@ -326,8 +339,8 @@ def test_replaced_and_abandoned_subvolumes_are_removed(host: Disk) -> None:
     assert subvolume_count(start(host)) == 3
 
 
-def test_snapshots_give_way_to_tasks_but_standbys_stay(host: Disk) -> None:
-    """When the pool cannot grow, a task gets the space of its volume's snapshots. The node names what uses the rest."""
+def test_snapshots_give_way_to_tasks_but_standbys_stay(host: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """When the pool cannot grow, a task gets the space of its volume's old snapshots. The node names the consumers."""
     store = start(host)
     data = create(store)
     create(store, "diverged")
@@ -337,12 +350,15 @@ def test_snapshots_give_way_to_tasks_but_standbys_stay(host: Disk) -> None:
     store.supersede("diverged", 1, is_kept=True)
     (data / "old").unlink()
     host.fill()
+    store = start(host)
+    monkeypatch.setattr(defaults, "POOL_NEW_SNAPSHOT_MS", 3_600_000)
+    asyncio.run(snapshotter(store).keep(["db"], "new"))
     monitor = PoolMonitor(store, lambda volume: () if volume == "elsewhere" else ("db.1",))
     for number in range(50):
         write(data / str(number), os.urandom(5 * MIB))
         monitor.check()
         wait_for(lambda: store.pool.free_bytes() > 10 * MIB, "the space of the snapshot")
-    assert store.pool.volumes_with_snapshots() == ["diverged", "elsewhere"]
+    assert [store.pool.snapshots(volume) for volume in ("db", "diverged", "elsewhere")] == [["new"], ["s1"], ["s1"]]
     run("sync", "--file-system", data)
     images = ImageStore(host.image.parent / "images")
     largest = {

@@ -329,6 +329,7 @@ class SimulatedAgent:
         now_ms = local.ended_ms or int(asyncio.get_running_loop().time() * 1000)
         status = TaskStatus(state=local.state, timestamp_unix_ms=now_ms, message=message)
         status.container.started_at_unix_ms = local.started_ms
+        status.subvolumes.extend(local.task.btrfs_volumes)
         return status
 
     def _set_status(self, local: _Local, state: TaskState.ValueType, error: str = "") -> None:

@@ -252,3 +252,13 @@ async def test_the_status_tells_the_truth_about_a_standby(rig: Rig) -> None:
         check_node_removal(cluster.store, node(cluster, "node1"), "", force=False, rejoin=False)
     cluster.agents[2].connected = True
     await set_node2(cluster, "ACTIVE")
+
+
+@with_rig
+async def test_a_new_volume_is_created_on_btrfs(rig: Rig) -> None:
+    """The node is told with the task, also for a name with a slot. The first record has the form that it reports."""
+    other = database("other")
+    other.task.container.mounts[0].source = "new-{{.Task.Slot}}"
+    await rig.deploy(shop(database(on="node2"), other, data={}, **{"new-{{.Task.Slot}}": BTRFS}))
+    (copy,) = copies_of(rig.cluster.store, "new-1")
+    assert (copy.is_subvolume, copy.generation, rig.copy().is_subvolume) == (True, 0, False)

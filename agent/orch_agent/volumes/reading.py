@@ -168,7 +168,7 @@ def pack(directory: str, write: Callable[[bytes], object], *, exact: bool, on_da
     Raises:
         VolumeError, OSError: something cannot be read.
     """
-    first_names: dict[int, tuple[str, int]] = {}
+    first_names: dict[tuple[int, int], tuple[str, int]] = {}
     problems: Counter[str] = Counter()
     for found in _opened_files(directory):
         entry, status = found.entry, found.file.status
@@ -177,7 +177,7 @@ def pack(directory: str, write: Callable[[bytes], object], *, exact: bool, on_da
             continue
         if found.file.has_other_names:
             # A new file can reuse the inode number of a removed one, but not its change time.
-            first, changed_ns = first_names.setdefault(status.st_ino, (entry.name, status.st_ctime_ns))
+            first, changed_ns = first_names.setdefault(_inode(found), (entry.name, status.st_ctime_ns))
             if first != entry.name and changed_ns == status.st_ctime_ns:
                 write(encode_header(as_hard_link(replace(entry, xattrs={}), first)))
                 continue
@@ -209,10 +209,10 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
         VolumeError, OSError: something cannot be read.
     """
     total = 0  # A sum of digests does not depend on their order.
-    linked: dict[int, bytes] = {}
+    linked: dict[tuple[int, int], bytes] = {}
     for found in _opened_files(directory):
         entry = found.entry
-        content = linked.get(found.file.status.st_ino)
+        content = linked.get(_inode(found))
         if content is not None:
             total += 1  # tells hard links from copies
         else:
@@ -220,11 +220,16 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
                 os.posix_fadvise(found.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             content = _content_checksum(found, on_data)
             if found.file.has_other_names:
-                linked[found.file.status.st_ino] = content
+                linked[_inode(found)] = content
         facts = (entry.name, entry.kind.value, entry.mode, entry.uid, entry.gid, entry.size, entry.mtime_ns)
         text = ascii((*facts, entry.target, entry.device, entry.xattrs, content))
         total += int.from_bytes(hashlib.sha256(text.encode()).digest())
     return f"{total % 2**256:064x}"
+
+
+def _inode(found: _Found) -> tuple[int, int]:
+    """Each btrfs subvolume has its own device, and repeats the inode numbers of the others."""
+    return found.file.status.st_dev, found.file.status.st_ino
 
 
 def _content_checksum(found: _Found, on_data: Callable[[int], None]) -> bytes:

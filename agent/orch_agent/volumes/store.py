@@ -16,27 +16,23 @@ from pathlib import Path
 
 import msgspec
 
+from orch_agent.volumes import populating
 from orch_agent.volumes.btrfs.pool import Pool, PoolOptions
 from orch_agent.volumes.errors import InvalidVolumeName, VolumeError, VolumeInUse, VolumeNotFound
 from orch_agent.volumes.mount_table import mount_in
 from orch_agent.volumes.replacement import Replacement, Replacer
 from orch_images import files
-from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
 from orch_model.events import StoreEventSink
 from orch_model.volumes.copies import export_command
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, VOLUME_NAME
 from orch_support import loggers
 from orch_support.loggers import report_damage
-from orch_support.state_files import remove_file, sync_directory, write_file
+from orch_support.state_files import sync_directory, write_file
 
 log = loggers.get("volumes")
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
-#: Exists while files are copied from an image, so that an interrupted copy can be undone.
-_POPULATING = "populating"
-#: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
-_MOUNTED_EMPTY = "mounted-empty"
 #: Holds the number that `supersede` has noted.
 _SUPERSEDED = "superseded"
 #: Exists while the copy is diverged or left behind, and from a join until the leader has seen it.
@@ -136,15 +132,7 @@ class VolumeStore:
             elif self.readable(name).damage:
                 (directory / _DATA).mkdir(exist_ok=True)
                 _write_metadata(directory, labels or {}, durable=durable)
-        # Copying can be slow, so it locks only this volume.
-        is_copied = bool(image_layers and image_path) and not nocopy
-        if is_copied or (directory / _POPULATING).exists():
-            with files.locked(directory / ".lock"):
-                _undo_interrupted_copy(directory)  # before anyone can write what a later repair would delete
-                if is_copied:
-                    self._populate(name, directory, image_layers, image_path, durable=durable)
-        if image_path and _is_empty(directory / _DATA):
-            (directory / _MOUNTED_EMPTY).touch()
+        populating.prepare_data(directory / _DATA, () if nocopy else image_layers, image_path, durable=durable)
         return self._read(name, directory)
 
     def require(self, name: str, generation: int | None, node: str) -> None:
@@ -300,7 +288,7 @@ class VolumeStore:
 
     def is_being_populated(self, name: str) -> bool:
         """Returns whether a volume has only a part of its image's files so far."""
-        return (self._directory(name) / _POPULATING).exists()
+        return populating.is_unfinished(self._directory(name) / _DATA)
 
     def stage_empty(self) -> Path:
         """Returns an empty directory beside the volumes. `discard` it later."""
@@ -412,22 +400,6 @@ class VolumeStore:
         if durable:
             sync_directory(self._root)
 
-    def _populate(self, name: str, directory: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
-        """Copies the image's directory into the volume. A marker file exists until the copy is complete."""
-        data = (directory / _DATA).resolve()
-        marker = directory / _POPULATING
-        if not _is_empty(data):
-            return
-        try:
-            copy_from_image(layers, path, data, on_start=lambda: write_file(marker, b"", durable=durable))
-        except PathProblem as error:
-            raise VolumeError(f"cannot populate volume {name} from {path} in the image: {error}") from error
-        if durable and marker.exists():
-            files.sync_tree(data)
-            remove_file(marker)  # If the marker reappeared after a power loss, the next task would wipe the volume.
-        else:
-            marker.unlink(missing_ok=True)
-
     def _read(self, name: str, directory: Path) -> Volume:
         subvolume = self.pool.data_of(directory / _DATA)
         path = os.path.realpath(subvolume) if subvolume else str(directory / _DATA)
@@ -457,24 +429,6 @@ def _mark_replaced(directory: Path) -> None:
     _write_metadata(directory, {}, durable=True)
     write_file(directory / _KEPT, b"")
     write_file(directory / _SUPERSEDED, b"1")
-
-
-def _is_empty(directory: Path) -> bool:
-    with os.scandir(directory) as entries:
-        return not any(entries)
-
-
-def _undo_interrupted_copy(directory: Path) -> None:
-    marker = directory / _POPULATING
-    if not marker.exists():
-        return
-    if (directory / _MOUNTED_EMPTY).exists():
-        report_damage(directory / _DATA, "an interrupted copy from an image stays, as a task may have added to it")
-    else:
-        for child in (directory / _DATA).iterdir():
-            files.remove_tree(child)
-        sync_directory(directory / _DATA)
-    remove_file(marker)
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

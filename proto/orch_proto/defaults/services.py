@@ -54,6 +54,9 @@ POOL_HEADROOM_BYTES: Final = _group.add(
 POOL_FREE_PERCENT: Final = _group.add(
     "free share of a large pool file", 25, "%", "default", "btrfs needs room to rewrite what snapshots hold"
 )
+POOL_NEW_SNAPSHOT_MS: Final = _group.add(
+    "age at which a full pool drops a snapshot", 30_000, "ms", "limit", "it can still be sent to a standby"
+)
 POOL_HOST_RESERVE_BYTES: Final = _group.add(
     "space that a pool file leaves its host", 2048 * MIB, "bytes", "limit", "or 5 per cent of a small disk"
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -71,6 +72,24 @@ def test_each_full_disk_keeps_its_number(tmp_path: Path) -> None:
         assert await numbers(b=95) == {"a": 0, "b": 1}
         assert await numbers(a=10, b=100) == {"b": 1}
         assert await numbers(c=99) == {"b": 1, "c": 0}
+        running.cancel()
+        await asyncio.wait([running])
+
+    run(scenario())
+
+
+def test_a_pool_that_cannot_grow_is_short_of_space(tmp_path: Path) -> None:
+    """That holds however little of it is in use, and ends when it can grow again."""
+    pool = Capacity(resource="space", path="pool", used=40, free=60, cannot_grow=True)
+
+    async def scenario() -> None:
+        monitor = ShortageMonitor(tmp_path / "shortages", AsyncMock(return_value=[pool]), AsyncMock(return_value=[]))
+        running = asyncio.create_task(monitor.run(lambda: None))
+        await asyncio.sleep(60)
+        assert [each.capacity.cannot_grow for each in monitor.shortages] == [True]
+        pool.cannot_grow = False
+        await asyncio.sleep(60)
+        assert not monitor.shortages
         running.cancel()
         await asyncio.wait([running])
 

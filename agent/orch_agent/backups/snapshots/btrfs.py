@@ -76,7 +76,7 @@ class BtrfsSnapshotter:
         def undo() -> None:
             for volume in added:
                 with suppress(OSError):  # the leader has it deleted later
-                    subvolumes.remove(pool.snapshot_path(volume, snapshot_id))
+                    pool.delete_snapshot(volume, snapshot_id)
 
         max_pause_ms = max_pause_ms or defaults.SNAPSHOT_MAX_PAUSE_MS
         try:

@@ -101,7 +101,13 @@ class PoolMonitor:
         """
         for volume in self._pool.volumes_with_snapshots():
             is_replaced = self._store.is_kept(volume) or self._store.superseded_below(volume)
-            if self._users(volume) and not is_replaced:
+            if is_replaced or not self._users(volume):
+                continue
+            before = self._pool.snapshots(volume)
+            for snapshot_id in before:
+                # A new snapshot holds little, and a standby or a move is about to send it.
+                if self._pool.snapshot_age_s(volume, snapshot_id) >= defaults.POOL_NEW_SNAPSHOT_MS / 1000:
+                    self._pool.delete_snapshot(volume, snapshot_id)
+            if not set(before).issubset(self._pool.snapshots(volume)):
                 _log.warning("pool.snapshots_dropped", volume=volume)
-                self._pool.delete_snapshots(volume)
                 self._pool.reclaim()

@@ -11,11 +11,13 @@ It is ``.pool`` among the volumes. That is a link into the file system that the 
 from __future__ import annotations
 
 import errno
+import math
 import os
 import re
 import secrets
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -66,6 +68,8 @@ class Pool:
         self._lock = threading.RLock()
         self._growth_lock = threading.Lock()
         self._is_released = False
+        #: The `time.monotonic()` at which this process has added each snapshot that it has not deleted.
+        self._added_s: dict[Path, float] = {}
         #: Why the pool could not be mounted at the last attempt.
         self._mount_problem = ""
 
@@ -351,6 +355,7 @@ class Pool:
         The snapshot of a received subvolume counts as received, too.
         """
         path = self.snapshot_path(volume, snapshot_id)
+        self._added_s[path] = time.monotonic()
         try:
             path.parent.mkdir(exist_ok=True)
             subvolumes.snapshot(source, path, read_only=True)
@@ -358,8 +363,13 @@ class Pool:
             path.parent.mkdir(exist_ok=True)
             subvolumes.snapshot(source, path, read_only=True)
 
+    def snapshot_age_s(self, volume: str, snapshot_id: str) -> float:
+        """Returns how long ago a snapshot was added. That is infinite for one of an earlier orchd."""
+        return time.monotonic() - self._added_s.get(self.snapshot_path(volume, snapshot_id), -math.inf)
+
     def delete_snapshot(self, volume: str, snapshot_id: str) -> None:
         """Deletes a snapshot, unless it is being sent. Raises OSError."""
+        self._added_s.pop(self.snapshot_path(volume, snapshot_id), None)
         with suppress(PermissionError, FileNotFoundError):
             subvolumes.remove(self.snapshot_path(volume, snapshot_id))
         with suppress(OSError):  # some are left

@@ -1,0 +1,68 @@
+"""Fills an empty volume from an image. Marker files beside its data tell what to do after an interruption."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from orch_agent.volumes.errors import VolumeError
+from orch_images import files
+from orch_images.layers.merged import PathProblem, copy_from_image
+from orch_support.loggers import report_damage
+from orch_support.state_files import remove_file, sync_directory, write_file
+
+#: Exists while files are copied from an image, so that an interrupted copy can be undone.
+_POPULATING = "populating"
+#: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
+_MOUNTED_EMPTY = "mounted-empty"
+
+
+def prepare_data(data: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
+    """Readies a volume's data for a task that mounts it at `path`. Without `layers`, nothing is copied.
+
+    Raises:
+        VolumeError: the image's content cannot be copied.
+    """
+    # Copying can be slow, so it locks only this volume.
+    is_copied = bool(layers and path)
+    if is_copied or is_unfinished(data):
+        with files.locked(data.with_name(".lock")):
+            _undo_interrupted_copy(data)  # before anyone can write what a later repair would delete
+            if is_copied and _is_empty(data):
+                _copy(data, layers, path, durable=durable)
+    if path and _is_empty(data):
+        data.with_name(_MOUNTED_EMPTY).touch()
+
+
+def is_unfinished(data: Path) -> bool:
+    """Returns whether a volume has only a part of its image's files so far."""
+    return data.with_name(_POPULATING).exists()
+
+
+def _copy(data: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
+    marker = data.with_name(_POPULATING)
+    try:
+        copy_from_image(layers, path, data.resolve(), on_start=lambda: write_file(marker, b"", durable=durable))
+    except PathProblem as error:
+        raise VolumeError(f"cannot populate volume {data.parent.name} from {path} in the image: {error}") from error
+    if durable and marker.exists():
+        files.sync_tree(data)
+        remove_file(marker)  # If the marker reappeared after a power loss, the next task would wipe the volume.
+    else:
+        marker.unlink(missing_ok=True)
+
+
+def _undo_interrupted_copy(data: Path) -> None:
+    if not is_unfinished(data):
+        return
+    if data.with_name(_MOUNTED_EMPTY).exists():
+        report_damage(data, "an interrupted copy from an image stays, as a task may have added to it")
+    else:
+        for child in data.iterdir():
+            files.remove_tree(child)
+        sync_directory(data)
+    remove_file(data.with_name(_POPULATING))
+
+
+def _is_empty(directory: Path) -> bool:
+    with os.scandir(directory) as entries:
+        return not any(entries)
