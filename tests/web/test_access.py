@@ -83,7 +83,8 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         for action in ("scale", "restart", "rollback-service", "pause", "resume", "promote-canary", "force-canary")
     ]
     changes += [{"action": "run-job", "name": name} for name in services]
-    changes += [{"action": "restore-volume", "name": mount.source} for mount in service.spec.task.container.mounts]
+    for action in ("restore-volume", "fail-over-volume"):
+        changes += [{"action": action, "name": mount.source} for mount in service.spec.task.container.mounts]
     changes += [
         {"action": action, "name": name, "version": 1}
         for name in stacks

@@ -27,6 +27,7 @@ class RepairKind(StrEnum):
     ROLL_BACK_STACK = "rollback-stack"
     START_STACK = "start-stack"
     RESTORE_VOLUME = "restore-volume"
+    FAIL_OVER_VOLUME = "fail-over-volume"
     REMOVE_NODE = "remove-node"
 
 

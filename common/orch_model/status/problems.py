@@ -382,7 +382,7 @@ def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> Clu
         f"its data was on {copy.node_name}, which was removed from the cluster",
         f"{effect} until you {loss_advice(quote(copy.volume), has_standby=has_standby)}.",
         "orch volume ls",
-        repair=None if has_standby else Repair(RepairKind.RESTORE_VOLUME, copy.volume),
+        repair=Repair(RepairKind.FAIL_OVER_VOLUME if has_standby else RepairKind.RESTORE_VOLUME, copy.volume),
         since_unix_ms=copy.meta.updated_at_unix_ms,
         stack=stack or "",
     )

@@ -197,7 +197,7 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
     if any(each.filter == "lost" for each in refusals):
         has_standby = stranded_standby(snapshot, volumes[0]) is not None
         advice = f"It starts when you {loss_advice(quote(volumes[0]), has_standby=has_standby)}."
-        repair = None if has_standby else Repair(RepairKind.RESTORE_VOLUME, volumes[0])
+        repair = Repair(RepairKind.FAIL_OVER_VOLUME if has_standby else RepairKind.RESTORE_VOLUME, volumes[0])
         finding = Finding("volume", "is waiting for its data", cause, advice, repair=repair)
         lost = (copy for copy in snapshot.info.left_behind_volumes if copy.node_id in refusals[0].node_ids)
         caused_by = next((f"volume/{copy.id}" for copy in lost if copy.volume == volumes[0]), "")
@@ -220,7 +220,7 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
         )
         if protection.has_backup:
             advice += f" For an earlier state, run `orch volume restore {quote(volume)}`."
-        repair = None
+        repair: Repair | None = Repair(RepairKind.FAIL_OVER_VOLUME, volume)
     elif down:
         node = snapshot.node_name(down[0])
         advice = (

@@ -188,6 +188,7 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable
     "force-canary": (_service, partial(_promote_canary, force=True)),
     "run-job": (_service, _run_job),
     "restore-volume": (repairs.read_volume, repairs.restore_volume),
+    "fail-over-volume": (repairs.read_volume, repairs.fail_over_volume),
     "remove-node": (_node, repairs.remove_node),
     "stop-stack": (_stack, partial(repairs.hold_stack, stop=True)),
     "start-stack": (_stack, partial(repairs.hold_stack, stop=False)),

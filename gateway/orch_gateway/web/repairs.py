@@ -1,4 +1,4 @@
-"""The actions that restore a volume, remove a dead node, and stop or start a stack."""
+"""The actions that restore or fail over a volume, remove a dead node, and stop or start a stack."""
 
 from __future__ import annotations
 
@@ -50,6 +50,23 @@ async def restore_volume(call: Call, target: Target) -> Proposal:
         [f"whatever was written to {', '.join(each.name for each in plan.volumes)} after the backup will be missing"],
         {"restore": restore | {"stopped": list(plan.stopped), "times": list(plan.backup_times_unix_ms)}},
         terms=[restore, list(plan.stopped), kept],
+    )
+
+
+async def fail_over_volume(call: Call, target: Target) -> Proposal:
+    """Proposes the switch to the snapshot that the standby has now."""
+    volumes = call.client.volumes
+    if all(copy.name != target.name for copy in await volumes.recorded()):
+        raise NotFound(f"cannot fail over volume {target.name}", "it was not found", "look for it under Volumes")
+    plan = await volumes.plan_failover(target.name)
+    names = ", ".join(each.name for each in plan.volumes)
+    return Proposal(
+        ["volume", "failover", target.name],
+        PlanStackResponse(warnings=plan.warnings),
+        partial(volumes.fail_over, target.name, snapshot_id=plan.snapshot_id),
+        [f"whatever was written to {names} after the snapshot will be missing"] if plan.snapshot_id else [],
+        {"summary": plan.summary},
+        terms=[plan.snapshot_id, plan.volumes[0].target],
     )
 
 

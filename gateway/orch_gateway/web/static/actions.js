@@ -32,6 +32,7 @@ const ACTIONS = {
   },
   "start-stack": { ask: "Start", verb: "Start", note: "What was deployed while it was stopped is released now." },
   "restore-volume": { ask: "Restore", verb: "Restore" },
+  "fail-over-volume": { ask: "Fail over", verb: "Fail over" },
   "remove-node": {
     ask: "Remove", verb: "Remove", role: "admin",
     note: "Remove it only if it is gone for good. Its host would have to join as a new node.",
@@ -93,6 +94,7 @@ function Preview({ action, name, plan }) {
   const { note, ifEmpty = NO_TASKS } = ACTIONS[action];
   const warnings = plan.warnings.map((text) => html`<${Warning} text=${text} />`);
   if (action === "restore-volume") return html`<${RestorePlan} restore=${plan.restore} />${warnings}`;
+  if (action === "fail-over-volume") return html`<p>${plan.summary}</p>${warnings}`;
   if (action === "remove-node") {
     const restore = (volume) => openAction({ action: "restore-volume", name: volume });
     return html`<${LostVolumes} lost=${plan.lost} onRestore=${restore} /><p class="dim">${note}</p>${warnings}`;

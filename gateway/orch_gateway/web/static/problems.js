@@ -42,6 +42,7 @@ function Repair({ repair: { kind, target }, backups }) {
   if (kind === "rollback-service") return button("Roll back");
   if (kind === "start-stack") return button(`Start ${target}`);
   if (kind === "remove-node") return button(`Remove ${nodeName(target)}`);
+  if (kind === "fail-over-volume") return button(`Fail over ${target}`);
   if (kind === "restore-volume") {
     if (backups?.includes(target)) return button(`Restore ${target}`);
     return backups && html`<span class="dim no-backup">${target} has no backup</span>`;
