@@ -216,7 +216,9 @@ class Manager:
         backup_operations = BackupOperations(self.store, backup_steps, image_copies, cluster.backup, self._clock)
         backup_runner = BackupRunner(self.store, backup_operations, self._clock)
         standby_nodes = partial(suitable_targets, for_standby=True)
-        standbys = StandbyParts(self.registry, broker, transfers.snapshot_locks, snapshots, image_copies, standby_nodes)
+        standbys = StandbyParts(
+            self.registry, broker, calls, transfers.snapshot_locks, snapshots, image_copies, standby_nodes
+        )
         failovers = AutomaticFailovers(self.store, self.registry.leases, transfers.fail_over, self._clock)
         cluster.failover_troubles = lambda: failovers.troubles
         self.leader_services = LeaderServices(

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from orch_manager.backups.groups import usable_copies
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
@@ -23,6 +24,7 @@ from orch_manager.standbys.images import StandbyImages, UsedImage, images_of
 from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.standbys.schedule import Attempts
 from orch_manager.standbys.sending import send_snapshot
+from orch_manager.standbys.superseded import remove_superseded
 from orch_manager.state.task_states import unschedulable_reason
 from orch_manager.state.volume_copies import node_name, volume_sources
 from orch_manager.store.changes import Event
@@ -52,6 +54,7 @@ class StandbyParts:
 
     registry: SessionRegistry
     broker: RelayBroker
+    calls: NodeCallClient
     locks: SnapshotLocks
     cleaner: SnapshotCleaner
     image_copies: ImageCopies
@@ -278,6 +281,7 @@ class _Runner:
             following.add_failure(self._clock.monotonic_s(), group.period_ms)
         self._attempts.update(dict.fromkeys(group.volumes, following))
         _log.debug("standby.sent", volumes=list(group.volumes), node=target, ms=duration_ms)
+        await remove_superseded(self._store, self._parts.calls, group.volumes)
         return None
 
     async def _record_failure(self, group: StandbyGroup, error: OrchError, attempts: Attempts) -> None:

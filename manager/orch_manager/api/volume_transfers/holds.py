@@ -219,7 +219,6 @@ class Holds:
 def _record_subvolume(transaction: Transaction, plan: Plan, volume: str) -> None:
     """Completes the record of a new copy that comes from a snapshot."""
     copy = copy_of(copy_on(transaction, volume, plan.target) or VolumeCopy())
-    copy.is_subvolume = True
     if plan.last_snapshot and policies_of(transaction, volume).standby_ms:
         copy.standby.CopyFrom(plan.last_snapshot)
         copy.standby.node_id = plan.source

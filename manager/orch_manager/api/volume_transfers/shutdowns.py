@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import Final
 
 from orch_manager.api.volume_transfers import planning
@@ -18,7 +18,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
-from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
+from orch_proto.objects_pb2 import Node, VolumeCopy
 from orch_rpc.errors import FailedPrecondition, OrchError
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
@@ -75,21 +75,14 @@ async def _hand_over(parts: LeaderParts, group: StandbyGroup) -> None:
     store = parts.registry.store
     streams = TransferStreams(parts.registry, parts.broker)
     what = f"cannot send the last snapshot of {', '.join(group.volumes)}"
-    standby = VolumeStandby()
-
-    async def send() -> None:
-        is_unused = await _is_unused(parts, group)
-        standby.CopyFrom(await send_snapshot(streams, group, group.standby.node_id, what=what))
-        standby.is_final = is_unused
 
     def record(transaction: Transaction) -> None:
-        standby.is_final &= _is_stopping(transaction, group.node_id)
+        standby.is_final = is_unused and _is_stopping(transaction, group.node_id)
         record_standby(transaction, group, standby)
 
     async with parts.snapshot_locks.hold(what, group.volumes):
-        async with aclosing(streams.run(send())) as outputs:
-            async for _ in outputs:
-                pass
+        is_unused = await _is_unused(parts, group)
+        standby = await streams.run_unattended(send_snapshot(streams, group, group.standby.node_id, what=what))
         with translate_errors(what):
             await store.update(record, reason="last snapshot")
     if standby.is_final and all(policies_of(store, volume).HasField("failover") for volume in group.volumes):
