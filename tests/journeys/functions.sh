@@ -35,6 +35,9 @@ add_ordinary_user() {
 # The nodes share their images, so this serves all of them.
 load_stand_ins() { orch image load ~/.images.tar >/dev/null; }
 
+# Replaces the stand-in for postgres:17 with the real database.
+load_postgres() { PYTHONPATH=$REPOSITORY/tests python -m journeys.postgres_image "$BUSYBOX" | orch image load; }
+
 # start_registry [private]: serves registry.example.com with a certificate that the nodes trust. A private one
 # needs the user ann with the password secret. Calling it again keeps the images.
 start_registry() {

@@ -63,6 +63,7 @@ class Machine:
             "LANG": "C.UTF-8",
             "USER": "root",
             "REPOSITORY": str(ROOT),
+            "BUSYBOX": str(self.busybox),
             "CLIENTS": str(CACHE),
             "OFFICIAL_IMAGES": str(OFFICIAL_IMAGES),
             "ORCH_PLAYGROUND": self.name,

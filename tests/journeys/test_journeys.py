@@ -25,6 +25,7 @@ MAIN_PAGES = (
     "team-placement",
     "jobs",
     "backups",
+    "standbys",
     "example-traefik",
 )
 #: The markers of the pages that are not long.
@@ -42,6 +43,8 @@ def test_journey(name: str, tmp_path: Path, busybox: str) -> None:
         installed_client("docker-29")
     if any("/restic-0/" in step.command for step in page.steps):
         installed_client("restic-0")
+    if any("load_postgres" in step.command for step in page.steps):
+        installed_client("postgres-17")
     if any("start_s3" in step.command for step in page.steps):
         installed_client("rclone")
     if any("$OFFICIAL_IMAGES" in step.command for step in page.steps):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,9 +17,11 @@ from orch_agent.network.route_endpoints import route_endpoints
 from orch_manager.state import task_states
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignmentSet, ServiceEndpoints
+from orch_proto.node_pb2 import LocalVolume, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Task
 from simulation.agents import Behaviour, SimulatedAgent, _Local
 from simulation.cluster import MIB
+from simulation.virtual_time import LoopClock
 
 _LIFETIME_S = {"crashes": 0.5, "crashes late": 4, "completes": 1, "fails": 1, "fails late": 12}
 _STEP_S, _HEALTHY_AFTER_S = 0.05, 1
@@ -60,6 +62,13 @@ class Facts:
     schema: int = 0
     #: By volume. Each task of the first replica writes once.
     writes: Counter[str] = field(default_factory=Counter)
+    write_times: defaultdict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+    #: During a failover: the time of the data that the user has accepted for each volume.
+    may_lose: dict[str, int] = field(default_factory=dict)
+    #: The promises about copies that were broken.
+    broken: list[str] = field(default_factory=list)
+    #: Whether the nodes create volumes as subvolumes.
+    on_btrfs: bool = False
     stale_starts: list[str] = field(default_factory=list)
     #: The volumes with which a further replica has started, without the data of the first.
     split: set[str] = field(default_factory=set)
@@ -74,6 +83,10 @@ class ProgramNode(SimulatedAgent):
         self.processes: dict[str, Process] = {}
         #: How many writes this node's copy of each volume has.
         self.disk: Counter[str] = Counter()
+        #: The same for each snapshot, by volume and ID.
+        self.snapshots: dict[tuple[str, str], int] = {}
+        #: The copies with writes that a failover has given up.
+        self.diverged: set[str] = set()
         self._facts, self._assignments = facts, Assignments()
         self._lost: set[str] = set()
 
@@ -104,8 +117,33 @@ class ProgramNode(SimulatedAgent):
 
     def write(self, volume: str, writes: int) -> None:
         if volume not in self.disk:
-            self.volumes.volumes.add(name=volume)
+            self.volumes.volumes.add(name=volume, is_subvolume=self._facts.on_btrfs)
         self.disk[volume] = writes
+
+    def listed(self, volume: str) -> LocalVolume:
+        return next(each for each in self.volumes.volumes if each.name == volume)
+
+    def remove(self, volume: str, *, is_saved: bool = False) -> None:
+        """Deletes a copy. `is_saved` if the user has named it, or it has got another name."""
+        if volume in self.diverged and not is_saved:
+            self._facts.broken.append("a diverged copy was deleted")
+        self.diverged.discard(volume)
+        if volume in self.disk:
+            del self.disk[volume]
+            self.volumes.volumes.remove(self.listed(volume))
+
+    def commit_row(self, volume: str) -> None:
+        """Writes once as the first replica."""
+        self._facts.writes[volume] += 1
+        self._facts.write_times[volume].append(LoopClock(asyncio.get_running_loop()).unix_ms())
+        self.write(volume, self._facts.writes[volume])
+
+    def _answer(self, call: NodeCall) -> NodeCallResult:
+        if call.HasField("volume_remove") and self._facts.on_btrfs:
+            self.remove(call.volume_remove.name, is_saved=call.volume_remove.names_copy)
+        if call.HasField("volume_supersede") and call.volume_supersede.name not in self.disk:
+            return NodeCallResult(call_id=call.call_id)
+        return super()._answer(call)
 
     def lose_power(self) -> None:
         """Ends the session and all programs. The node reports their end when it returns."""
@@ -132,6 +170,8 @@ class ProgramNode(SimulatedAgent):
         if local.started_ms and local.task.spec.container.healthcheck.test:
             is_healthy = local.state == task_states.RUNNING
             status.health.state = types.HEALTH_STATE_HEALTHY if is_healthy else types.HEALTH_STATE_STARTING
+        if self._facts.on_btrfs:
+            status.subvolumes.extend(mount.source for mount in local.task.spec.container.mounts)
         if local.task.id in self._lost:
             status.reason = types.FAILURE_REASON_LOST
         if local.started_ms and local.ended_ms:
@@ -155,6 +195,8 @@ class ProgramNode(SimulatedAgent):
         )
         facts.started.append(process)
         for mount in container.mounts:
+            if mount.source in self.diverged:
+                facts.broken.append("a task started on a diverged copy")
             lacks_data = self.disk[mount.source] < facts.writes[mount.source]
             if task.slot > 1:
                 if lacks_data:
@@ -163,8 +205,7 @@ class ProgramNode(SimulatedAgent):
                 continue
             if lacks_data:
                 facts.stale_starts.append(f"{task.service_name} on {self.node_id}")
-            facts.writes[mount.source] += 1
-            self.write(mount.source, facts.writes[mount.source])
+            self.commit_row(mount.source)
         return process
 
     def _exit(self, local: _Local, process: Process) -> None:

@@ -298,7 +298,7 @@ class RemoveNode(Operation):
         warnings = await world.api.nodes.remove(node.node_id, force=True)
         world.removed.add(node.node_id)
         for volume, writes in world.facts.writes.items():
-            if not writes or node.disk[volume] < writes:
+            if not writes or node.disk[volume] < writes or volume in node.diverged:
                 continue
             if any(volume in each and "loses its separate copy" in each for each in warnings):
                 world.give_up(volume)
@@ -340,6 +340,19 @@ class MoveVolume(Operation):
 
     async def run(self, world: World) -> None:
         await world.move_volume(f"shop_{self.volume}", f"node{self.node}")
+
+
+@dataclass(frozen=True)
+class FailOver(Operation):
+    """The user agrees to whatever the command says."""
+
+    #: The site's node loses power first.
+    outage: bool = False
+
+    async def run(self, world: World) -> Result:
+        for node in world.usable_nodes if self.outage and world.facts.writes else ():
+            node.lose_power()
+        return Result(text=await world.fail_over("shop_data"))
 
 
 class ChangeLeader(Operation):

@@ -327,12 +327,17 @@ def advice_helps(story: Story) -> Iterator[str]:
 
 def data_stays(story: Story) -> Iterator[str]:
     """No task starts on an empty or outdated copy of data, unless the user was warned or has given it up."""
+    yield from story.world.facts.broken
+    listed = {each.name for each in story.now.problems}
+    for node in story.world.nodes:
+        if node.node_id not in story.world.removed and node.diverged - listed:
+            yield "the status does not list a diverged copy"
     if story.world.facts.stale_starts:
         yield "a task started without the data"
     for volume in story.world.facts.split:
         if not any(f"separate copies of volume {volume}" in step.result.text for step in story.steps):
             yield "a replica got a separate copy without a warning"
-    if story.world.lost - {each.name for each in story.now.problems}:
+    if story.world.lost - listed:
         yield "the status does not list lost data"
 
 

@@ -46,6 +46,8 @@ class Shape(Data):
     autoscale: bool = False
     idle: bool = False
     volume: bool = False
+    #: The volumes have a standby.
+    standby: bool = False
     secret: bool = False
     #: A sidecar shares the site's network. If the site has a volume, the sidecar has one too.
     pod: bool = False
@@ -129,15 +131,16 @@ def load(shape: Shape, file: File) -> orch.LoadedStack:
     services = {file.name: _site(shape, file)}
     document: dict[str, Any] = {"services": services}
     job = {"deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}}
+    volume = {"x-orch": {"standby": "1m"}} if shape.standby else {}
     if shape.volume:
-        document["volumes"] = {"data": {}}
+        document["volumes"] = {"data": volume}
     if shape.secret:
         document["secrets"] = {"password": {"environment": "PASSWORD"}}
     if shape.pod:
         services["sidecar"] = _service("sidecar", file.release) | {"network_mode": f"service:{file.name}"}
     if shape.pod and shape.volume:
         services["sidecar"]["volumes"] = ["logs:/logs"]
-        document["volumes"]["logs"] = {}
+        document["volumes"]["logs"] = volume
     if shape.migration:
         kind = job if shape.migration == "job" else {"restart": "no"}
         services["migrate"] = _service("migration", file.release, file.migration) | kind

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import patch
 
 from orch_cli.output.releases import history_rows
+from orch_manager.relay.transfer_streams import TransferStreams
 from orch_model.status.problem import ClusterProblem
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.dispatcher_pb2 import TrafficReport
-from orch_proto.node_pb2 import RelayCall, VolumeReport
+from orch_proto.node_pb2 import TransferredVolume
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
-from orch_rpc.errors import Unavailable
 from simulation.client_rig import client
 from simulation.releases.nodes import Backend, Facts, Process, ProgramNode
+from simulation.releases.relays import Relays
 from simulation.releases.stacks import HOST, MONITOR_S, File, Shape
 from simulation.shop_rig import Cluster
 
@@ -57,9 +55,12 @@ class World(Cluster):
 
     def __init__(self, shape: Shape) -> None:
         super().__init__(1, nodes=0)
-        self.shape, self.facts, self.api = shape, Facts(), client(self)
+        self.shape, self.facts, self.api = shape, Facts(on_btrfs=shape.standby), client(self)
         self.nodes = [ProgramNode(number, self.facts) for number in range(3)]
         self.agents = list(self.nodes)
+        self.relays = Relays(self.nodes, self.facts)
+        self._patch = patch.object(TransferStreams, "open", self.relays.open)
+        self._patch.start()
         self.requests_per_s = 10
         #: The file that was last deployed or restored, and the file of each version.
         self.file = File(release=0)
@@ -79,12 +80,14 @@ class World(Cluster):
     def usable_nodes(self) -> list[ProgramNode]:
         """The nodes that could run the site with its data."""
         nodes = [node for node in self.nodes if node.connected and node.node_id not in self.drained]
+        nodes = [node for node in nodes if node.diverged.isdisjoint(self.facts.writes)]
         return [node for node in nodes if node.disk >= self.facts.writes and not self.lost]
 
     def give_up(self, volume: str) -> None:
         """Notes that the user has accepted an empty volume."""
         self.lost.discard(volume)
         self.facts.writes[volume] = 0
+        self.facts.write_times[volume].clear()
         for node in self.nodes:
             if volume in node.disk:
                 node.disk[volume] = 0
@@ -98,6 +101,12 @@ class World(Cluster):
         self.stop_checking()  # those invariants share rules with the manager
         self._tasks.append(asyncio.create_task(self._visit()))
         await asyncio.sleep(1)
+
+    async def finish(self) -> None:
+        try:
+            await super().finish()
+        finally:
+            self._patch.stop()
 
     async def settle(self) -> None:
         """Waits until no program that works has started or stopped for a while. Crash loops never end."""
@@ -170,42 +179,26 @@ class World(Cluster):
             elif not backends:
                 counts[0].requests = counts[0].errors = total
 
-    async def move_volume(self, name: str, target: str) -> None:
-        """Runs the leader's part of `orch volume move`."""
+    async def transfer(self, request: VolumeTransfer) -> list[TransferredVolume]:
+        """Runs the leader's part of a move or a failover."""
         calling_as(LOCAL, "Control/TransferVolume")
-        request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, target=target)
-        streams: Any = _Relays(self.nodes)
-        await self.manager.control._transfers.transfer(streams, request).run(None)
+        api = self.manager.control._transfers
+        streams = TransferStreams(api.registry, api.broker)
+        outputs = streams.run(api.transfer(streams, request).run(None))
+        return [output.transferred async for output in outputs if output.HasField("transferred")]
 
+    async def move_volume(self, name: str, target: str) -> None:
+        await self.transfer(VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, target=target))
 
-class _Relays:
-    """Copies volumes between simulated disks, in place of `TransferStreams`."""
-
-    def __init__(self, nodes: list[ProgramNode]) -> None:
-        self._nodes = {node.node_id: node for node in nodes}
-        self._read: dict[str, int] = {}
-
-    def say(self, _text: str) -> None:
-        pass
-
-    async def send(self, _output: object) -> None:
-        pass
-
-    @asynccontextmanager
-    async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
-        node, name = self._nodes[node_id], call.volume_read.name or call.volume_write.name
-        if not node.connected:
-            raise Unavailable(what, f"node {node_id} is unreachable")
-
-        async def report() -> VolumeReport:
-            return VolumeReport(fingerprint="same")
-
-        async def step(*, end_of_data: bool = False) -> VolumeReport:
-            if call.HasField("volume_read"):
-                self._read[name] = node.disk[name]
-            elif not end_of_data:
-                node.write(name, self._read[name])
-            return await report()
-
-        end = SimpleNamespace(step=step, write=None, reports=SimpleNamespace(get=report))
-        yield end, VolumeReport(is_empty=not node.disk[name])
+    async def fail_over(self, name: str) -> str:
+        """Does what `orch volume failover` does if the user agrees. Returns what it has said."""
+        plan = await self.api.volumes.plan_failover(name)
+        request = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name, snapshot_id=plan.snapshot_id)
+        # A task can start on the new copy before the command returns.
+        self.facts.may_lose = {each.name: each.backup_time_unix_ms for each in plan.volumes if plan.snapshot_id}
+        try:
+            switched = await self.transfer(request)
+        finally:
+            self.facts.may_lose = {}
+        self.lost -= {each.name for each in switched}
+        return "\n".join([plan.summary, *plan.warnings])

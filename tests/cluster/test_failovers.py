@@ -1,0 +1,239 @@
+"""A failover loses only what it says, and a move, a drain and a shutdown lose nothing, even if the leader dies."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import ORCH, Playground, Result, wait_for
+from cluster.standbys import standby_of, standby_playground, wait_for_standby
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+LIMIT_S = 90
+#: The program writes a row as it stops, which it does not do while /tmp/busy exists.
+STACK = """
+services:
+  db:
+    image: test:1
+    command:
+      - sh
+      - -c
+      - trap "touch /tmp/stopping; while [ -e /tmp/busy ]; do sleep 0.1; done;
+        echo stop >>/data/rows; echo stop >>/wal/rows; exit" TERM; touch /data/rows /wal/rows /tmp/up;
+        sleep infinity & wait
+    volumes: ["data:/data", "wal:/wal"]
+    tmpfs: [/tmp]
+    stop_grace_period: 1m
+    deploy: {placement: {constraints: [%(constraint)s]}}
+volumes:
+  data: {x-orch: {standby: 2s%(policy)s}}
+  wal: {x-orch: {standby: 2s%(policy)s}}
+"""
+_NUMBERS = count()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
+    with standby_playground(tmp_path_factory.mktemp("failover"), busybox, managers=3, workers=2) as playground:
+        playground.orch("cluster", "update", "--dispatcher-heartbeat", "2s")
+        yield playground
+
+
+class Database:
+    """A stack with two volumes that get the same rows. It starts with the row `first`, which its standby has."""
+
+    def __init__(self, cluster: Playground, *, role: str = "worker", policy: str = "") -> None:
+        cluster.recover(LIMIT_S)
+        self.cluster = cluster
+        self.stack = f"shop{next(_NUMBERS)}"
+        self.volume = f"{self.stack}_data"
+        #: The manager that gets the commands.
+        self.manager = 1
+        cluster.deploy(self.stack, STACK % {"policy": policy, "constraint": f"node.role == {role}"}, limit_s=LIMIT_S)
+        self.write("first")
+        self.node = self.place()[0]
+        self.standby = wait_for_standby(cluster, self.volume, LIMIT_S)
+
+    def orch(self, *arguments: str, ok: bool = True) -> Result:
+        return self.cluster.orch(*arguments, ok=ok, node=self.manager, limit_s=2 * LIMIT_S)
+
+    def place(self, on: str = "") -> tuple[str, Path]:
+        """Waits for the program. Returns its node, and the root directory that it sees."""
+
+        def find() -> tuple[str, Path] | None:
+            for task in self.cluster.running(f"{self.stack}_db"):
+                root = Path(f"/proc/{task.status.container.pid}/root")
+                for node in self.cluster.nodes:
+                    with suppress(OSError):
+                        is_there = (root / "data").samefile(self.directory(node.hostname))
+                        if is_there and on in ("", node.hostname) and (root / "tmp/up").exists():
+                            return node.hostname, root
+            return None
+
+        return wait_for(find, f"the database {on}", LIMIT_S)
+
+    def directory(self, node: str, volume: str = "") -> Path:
+        return self.cluster.node_layout(node).state_dir / "volumes" / (volume or self.volume) / "_data"
+
+    def write(self, row: str, root: Path | None = None) -> None:
+        root = root or self.place()[1]
+        for name in ("data", "wal"):
+            with (root / name / "rows").open("a") as file:
+                print(row, file=file, flush=True)
+                os.fsync(file.fileno())
+
+    def rows(self, on: str = "") -> list[str]:
+        root = self.place(on)[1]
+        data, wal = ((root / name / "rows").read_text().split() for name in ("data", "wal"))
+        assert data == wal
+        return data
+
+    def saved_rows(self, node: str, volume: str = "") -> list[str]:
+        """Exports a copy."""
+        path = self.cluster.folder / "export.tar"
+        self.orch("volume", "export", "--from", node, volume or self.volume, str(path))
+        return subprocess.check_output(["tar", "-xOf", path, "--wildcards", "*rows"], text=True).split()
+
+    def start(self, *arguments: str) -> tuple[subprocess.Popen[str], int]:
+        """Starts a command through a manager that does not lead. Returns it, and the leader."""
+        leader = self.cluster.leader()
+        host = f"unix://{self.cluster.node_layout(leader % 3 + 1).manager_socket}"
+        return subprocess.Popen([ORCH, "--host", host, *arguments], text=True, stderr=subprocess.PIPE), leader
+
+    def shut_down(self, node: str) -> None:
+        daemon = self.cluster.process("orchd", node)
+        daemon.send(signal.SIGPWR)
+        wait_for(lambda: not daemon.is_alive(), "the shutdown", 2 * LIMIT_S)
+        self.cluster.power_off(node)
+
+
+def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
+    """Nothing fails back, and no prune, move, drain or second failover deletes the diverged copy."""
+    db = Database(cluster)
+    old, new = db.node, db.standby
+    old_root = db.place()[1]
+    cluster.partition(old)
+    db.write("old-side", old_root)
+    refused = db.orch("volume", "failover", db.volume, ok=False)
+    assert refused.status == 1
+    assert f"{old} was last heard at" in refused.stdout
+    assert "may still be serving" in refused.stdout
+    db.orch("volume", "failover", "--force", db.volume)
+    db.write("new-side", db.place(new)[1])
+    db.write("late", old_root)
+    cluster.recover(LIMIT_S)
+    wait_for(lambda: not old_root.exists(), "the old task to stop", LIMIT_S)
+    assert db.rows(new) == ["first", "new-side"]
+    assert wait_for_standby(cluster, db.volume, LIMIT_S) == old
+    status = db.orch("status", ok=False).stdout
+    assert f"has a diverged copy on {old}" in status
+    assert f"failed over from {old} to {new}, with the data as of" in status
+
+    db.orch("volume", "prune", "--all", "--force")
+    assert "has diverged" in db.orch("volume", "move", "--force", db.volume, old, ok=False).stderr
+    assert "has diverged" in db.orch("node", "drain", "--move-volumes", new, ok=False).stderr
+    assert db.saved_rows(old) == ["first", "old-side", "late", "stop"]
+
+    cluster.power_off(new)
+    db.orch("volume", "failover", "--force", db.volume)
+    assert db.rows(old) == ["first", "new-side"]
+    (kept,) = db.directory(old).parents[1].glob(f"{db.volume}-before-restore-*")
+    assert db.saved_rows(old, kept.name) == ["first", "old-side", "late", "stop"]
+    db.orch("stack", "rm", "--detach", db.stack)
+
+
+def test_a_move_a_failover_and_a_drain_lose_nothing(cluster: Playground) -> None:
+    """Each time, the old node becomes the standby, and its superseded copy goes."""
+    db = Database(cluster)
+    old, new = db.node, db.standby
+    assert f"Its standby is now on {old}" in db.orch("volume", "move", db.volume, new).stderr
+    assert db.rows(new) == ["first", "stop"]
+    assert standby_of(cluster, db.volume)[0] == old
+    wait_for(lambda: not db.directory(old).parent.exists(), "the old copy to go", LIMIT_S)
+    assert "Nothing is lost" in db.orch("volume", "failover", db.volume).stdout
+    assert db.rows(old) == ["first", "stop", "stop"]
+    db.orch("node", "drain", "--move-volumes", "--force", old)
+    db.orch("node", "activate", old)
+    assert db.rows(new) == ["first", "stop", "stop", "stop"]
+
+
+def test_a_move_outlasts_the_leader(cluster: Playground) -> None:
+    """The leader dies while the database stops. The client repeats the move."""
+    db = Database(cluster)
+    busy = db.place()[1] / "tmp/busy"
+    busy.touch()
+    command, leader = db.start("volume", "move", db.volume, db.standby)
+    with command:
+        wait_for(busy.with_name("stopping").exists, "the stop", LIMIT_S)
+        cluster.kill("manager", leader)
+        busy.unlink()
+        assert command.wait(2 * LIMIT_S) == 0
+    assert db.rows(db.standby)[:2] == ["first", "stop"]
+
+
+def test_a_failover_can_be_repeated_after_the_leader_has_died(cluster: Playground) -> None:
+    """It dies while the standby's node waits to switch its directories."""
+    db = Database(cluster)
+    cluster.power_off(db.node)
+    wait_for(lambda: cluster.info().nodes_by_state["down"], "the node to be down", LIMIT_S)
+    volumes = db.directory(db.standby).parents[1]
+    with (volumes / ".lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        command, leader = db.start("volume", "failover", "--force", db.volume)
+        waiting = f":{os.fstat(lock.fileno()).st_ino} "
+        locks = Path("/proc/locks")
+        wait_for(lambda: any("->" in each and waiting in each for each in locks.read_text().split("\n")), "the commit")
+        cluster.kill("manager", leader)
+    with command:
+        assert command.wait(LIMIT_S) != 0
+    wait_for(lambda: not db.orch("volume", "failover", "--force", db.volume, ok=False).status, "a failover", LIMIT_S)
+    assert db.rows(db.standby) == ["first"]
+
+
+@pytest.mark.parametrize("kills_leader", [False, True])
+def test_a_shutdown_sends_a_last_snapshot(cluster: Playground, *, kills_leader: bool) -> None:
+    """A failover then needs no confirmation."""
+    db = Database(cluster)
+    busy = db.place()[1] / "tmp/busy"
+    busy.touch()
+    cluster.process("orchd", db.node).send(signal.SIGPWR)
+    daemon = cluster.process("orchd", db.node)
+    wait_for(busy.with_name("stopping").exists, "the stop", LIMIT_S)
+    if kills_leader:
+        cluster.kill("manager", cluster.leader())
+    busy.unlink()
+    wait_for(lambda: not daemon.is_alive(), "the shutdown", 2 * LIMIT_S)
+    assert "sent it after it had stopped its tasks. Nothing is lost" in db.orch("volume", "failover", db.volume).stdout
+    assert db.rows(db.standby) == ["first", "stop"]
+    cluster.power_off(db.node)
+
+
+def test_a_leader_that_shuts_down_moves_a_volume_with_failover(cluster: Playground) -> None:
+    """No command is needed, and no copy diverges."""
+    db = Database(cluster, role="manager", policy=", failover: {max_loss: 5m}")
+    leader = cluster.node_layout(cluster.leader())
+    db.orch("volume", "move", db.volume, leader.hostname)
+    standby = wait_for_standby(cluster, db.volume, LIMIT_S)
+    before = db.rows(leader.hostname)
+    db.manager = leader.number % 3 + 1
+    db.shut_down(leader.hostname)
+    assert db.rows(standby) == [*before, "stop"]
+    listing = db.orch("volume", "ls").stdout
+    assert not any(db.volume in line and "diverged" in line for line in listing.splitlines())
+
+
+def test_a_failover_brings_back_a_lost_volume(cluster: Playground) -> None:
+    """It comes last, because it removes a node."""
+    db = Database(cluster)
+    cluster.power_off(db.node)
+    db.orch("node", "rm", "--force", db.node)
+    assert f"{db.node} has been removed" in db.orch("volume", "failover", "--force", db.volume).stdout
+    assert db.rows(db.standby) == ["first"]

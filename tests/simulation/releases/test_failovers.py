@@ -1,0 +1,283 @@
+"""A failover loses only what it has said, and a move, a drain and a shutdown lose nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, copies_of, held_copies
+from orch_model.backups.times import backup_time
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
+from orch_rpc.errors import FailedPrecondition, OrchError
+from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from simulation.releases import operations as ops
+from simulation.releases.nodes import ProgramNode
+from simulation.releases.player import play
+from simulation.releases.stacks import Shape
+from simulation.releases.world import World
+from simulation.virtual_time import run
+
+pytestmark = pytest.mark.slow
+DATA, LOGS = "shop_data", "shop_logs"
+SINGLE = Shape(replicas=1, order="stop-first", volume=True, standby=True)
+#: Its two volumes are a group.
+POD = replace(SINGLE, pod=True)
+OUTAGE = ops.FailOver(outage=True)
+
+
+def in_world(scenario: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
+    """Runs a test on a pod whose volumes have a standby. No promise about copies may be broken."""
+
+    async def whole() -> None:
+        world = World(POD)
+        await world.start()
+        try:
+            await ops.Deploy().run(world)
+            await asyncio.sleep(90)
+            await scenario(world)
+            assert not world.facts.broken
+            assert not world.facts.stale_starts
+        finally:
+            await world.finish()
+
+    def test() -> None:
+        run(whole())
+
+    return test
+
+
+def current(world: World, volume: str = DATA) -> VolumeCopy:
+    (copy,) = (each for each in copies_of(world.store, volume) if each.state == CURRENT)
+    return copy
+
+
+def nodes(world: World) -> tuple[ProgramNode, ProgramNode]:
+    """Returns the node with the data, and that of its standby."""
+    by_id = {node.node_id: node for node in world.nodes}
+    return by_id[current(world).node_id], by_id[current(world).standby.node_id]
+
+
+def states(world: World, volume: str = DATA) -> dict[str, int]:
+    return {copy.node_id: copy.state for copy in copies_of(world.store, volume)}
+
+
+def serves(node: ProgramNode) -> bool:
+    return {each.role for each in node.processes.values()} == {"site", "sidecar"}
+
+
+def failover(**options: object) -> VolumeTransfer:
+    return VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=DATA, **options)  # type: ignore[arg-type]
+
+
+async def lose_writes(world: World) -> tuple[ProgramNode, ProgramNode]:
+    """Fails over after a write that the standby lacks, and lets the old node return. Returns both nodes."""
+    old, new = nodes(world)
+    old.commit_row(DATA)
+    old.lose_power()
+    await world.fail_over(DATA)
+    old.connected = True
+    await asyncio.sleep(30)
+    assert serves(new)
+    assert old.diverged == {DATA}
+    return old, new
+
+
+@in_world
+async def test_a_failover_needs_consent_to_its_snapshot(world: World) -> None:
+    """The group switches together, and the status states the time of the data."""
+    old, new = nodes(world)
+    moment = backup_time(current(world).standby.taken_at_unix_ms)
+    old.lose_power()
+    plan = await world.api.volumes.plan_failover(LOGS)
+    assert f"The standby on {new.node_id} is from {moment}. {old.node_id} was last heard at" in plan.summary
+    assert "may still be serving" in plan.summary
+    for request in (failover(), failover(snapshot_id="another")):
+        with pytest.raises(FailedPrecondition, match="not been confirmed"):
+            await world.transfer(request)
+    await world.transfer(failover(snapshot_id=plan.snapshot_id))
+    await asyncio.sleep(20)
+    assert states(world) == states(world, LOGS) == {old.node_id: DIVERGED, new.node_id: CURRENT}
+    assert serves(new)
+    assert any(f"with the data as of {moment}" in each.summary for each in await world.api.cluster.status("shop"))
+
+
+@pytest.mark.long
+@in_world
+async def test_a_new_leader_does_not_claim_to_have_heard_the_node(world: World) -> None:
+    """It knows only since when the node is down."""
+    nodes(world)[0].lose_power()
+    await ops.ChangeLeader().run(world)
+    assert "has been down since" in await world.fail_over(DATA)
+
+
+@pytest.mark.long
+@in_world
+async def test_a_failover_brings_back_missing_and_lost_data(world: World) -> None:
+    """One missing volume takes its group along. A removed node leaves no record."""
+    old, new = nodes(world)
+    old.remove(LOGS)
+    assert "does not find the data" in await world.fail_over(DATA)
+    await asyncio.sleep(120)
+    assert serves(new)
+    assert not old.processes
+    _, third = nodes(world)
+    await ops.RemoveNode(world.nodes.index(new)).run(world)
+    await asyncio.sleep(5)
+    assert "has been removed" in await world.fail_over(DATA)
+    await asyncio.sleep(20)
+    assert serves(third)
+    assert new.node_id not in states(world)
+
+
+@pytest.mark.long
+@in_world
+async def test_a_failover_is_a_move_if_the_node_answers(world: World) -> None:
+    """The old node becomes the standby, and its superseded copy goes."""
+    old, new = nodes(world)
+    old.commit_row(DATA)
+    assert "Nothing is lost" in await world.fail_over(DATA)
+    assert nodes(world) == (new, old)
+    await asyncio.sleep(120)
+    assert serves(new)
+    assert states(world) == {new.node_id: CURRENT}
+    assert not old.disk
+
+
+@in_world
+async def test_nothing_deletes_a_diverged_copy(world: World) -> None:
+    """Nothing fails back either. A failover onto its node keeps it under another name."""
+    old, new = await lose_writes(world)
+    (third,) = (node for node in world.nodes if node not in (old, new))
+    with pytest.raises(FailedPrecondition, match="has diverged"):
+        await world.transfer(VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=DATA, target=old.node_id, force=True))
+    await world.transfer(VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source=new.node_id))
+    assert current(world).node_id == third.node_id
+    await ops.RemoveNode(world.nodes.index(new)).run(world)
+    await asyncio.sleep(600)
+    assert nodes(world) == (third, old)
+    await lose_writes(world)
+    (kept,) = (name for name in old.diverged if name.startswith(DATA))
+    assert kept.startswith(f"{DATA}-before-restore-")
+    assert states(world, kept) == {old.node_id: DIVERGED}
+
+
+@pytest.mark.long
+@in_world
+async def test_a_drain_prefers_the_standby_and_needs_a_pool(world: World) -> None:
+    """A node without one is refused with its reason."""
+    old, new = nodes(world)
+    (third,) = (node for node in world.nodes if node not in (old, new))
+    for source, target in ((old, new), (new, old)):
+        await world.transfer(VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source=source.node_id))
+        assert nodes(world) == (target, source)
+    third.description.btrfs_problem = "its kernel has no btrfs"
+    await ops.ChangeLeader().run(world)
+    await asyncio.sleep(10)
+    with pytest.raises(FailedPrecondition, match="its kernel has no btrfs"):
+        await world.move_volume(DATA, third.node_id)
+
+
+async def describe(world: World, node: ProgramNode, *, is_stopping: bool) -> None:
+    node.description.stop_reason = NODE_STOP_REASON_SHUTDOWN if is_stopping else NODE_STOP_REASON_NONE
+    registry = world.manager.registry
+    await registry.describe(registry.sessions[node.node_id], node.description)
+    await asyncio.sleep(10)
+
+
+@in_world
+async def test_a_shutdown_loses_nothing_until_the_node_returns(world: World) -> None:
+    """Only a node that has announced it gets a last snapshot."""
+    old, new = nodes(world)
+    hand_over = world.manager.control._transfers.hand_over
+    with pytest.raises(FailedPrecondition):
+        await hand_over(old.node_id)
+    for returns in (True, False):
+        old.commit_row(DATA)
+        await describe(world, old, is_stopping=True)
+        assert not await hand_over(old.node_id)
+        assert current(world).standby.is_final
+        if returns:
+            await describe(world, old, is_stopping=False)
+            assert not current(world).standby.is_final
+    old.lose_power()
+    assert "Nothing is lost" in await world.fail_over(DATA)
+    await asyncio.sleep(20)
+    assert serves(new)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("victim", ["leader", "source", "target"])
+@pytest.mark.parametrize("is_move", [True, False], ids=["move", "failover"])
+def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: bool) -> None:
+    """That holds at every step, and the target's diverged copy stays."""
+
+    async def interrupt(world: World, at: int) -> bool:
+        source, target = nodes(world)
+        steps = 0
+
+        async def before_step() -> None:
+            nonlocal steps
+            if current(world).node_id == source.node_id:
+                steps += 1
+                if steps == at and victim == "leader":
+                    task.cancel()
+                    await asyncio.sleep(1)
+                elif steps == at:
+                    (source if victim == "source" else target).lose_power()
+
+        if not is_move:
+            source.lose_power()
+        world.relays.before_step = before_step
+        task = asyncio.create_task(world.transfer(failover(force=True)))
+        await asyncio.wait([task])
+        world.relays.before_step = lambda: asyncio.sleep(0)
+        has_failed = task.cancelled() or task.exception() is not None
+        with suppress(OrchError, asyncio.CancelledError):
+            task.result()
+        if victim == "leader":
+            await ops.ChangeLeader().run(world)
+        source.connected = target.connected = True
+        await asyncio.sleep(90)
+        assert not held_copies(world.store)
+        holder = source if has_failed else target
+        assert current(world).node_id == current(world, LOGS).node_id == holder.node_id
+        assert serves(holder)
+        return has_failed
+
+    async def scenario(world: World) -> None:
+        old, new = await lose_writes(world)
+        (third,) = (node for node in world.nodes if node not in (old, new))
+        await ops.RemoveNode(world.nodes.index(third)).run(world)
+        await asyncio.sleep(300)
+        for at in range(1, 100):
+            if not await interrupt(world, at):
+                break
+        assert any(name.startswith(DATA) for name in old.diverged)
+
+    in_world(scenario)()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("shape", "before"),
+    [
+        (SINGLE, ops.Deploy("crashes")),
+        (SINGLE, ops.Deploy("unplaceable")),
+        (replace(SINGLE, order="start-first"), ops.Deploy(hurry=True)),
+        (replace(SINGLE, route=True, idle=True), ops.FallAsleep()),
+        (replace(POD, schedule=True), ops.RunJob()),
+        (POD, ops.Maintain(OUTAGE)),
+    ],
+    ids=["paused", "waiting", "updating", "idle", "pod", "stopped"],
+)
+def test_the_users_follow_the_data(shape: Shape, before: ops.Operation) -> None:
+    """A good release serves afterwards, whatever the service was doing."""
+    after = [] if isinstance(before, ops.Maintain) else [OUTAGE]
+    story = play(shape, ops.Deploy(), ops.Wait(90), before, *after)
+    assert story.did(ops.FailOver)
+    assert story.now.good_sites or story.last.file.program == "crashes"
