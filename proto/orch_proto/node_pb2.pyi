@@ -2852,7 +2852,10 @@ class SnapshotCall(_message.Message):
 
     STEP_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    NEEDED_BYTES_FIELD_NUMBER: _builtins.int
     step: Global___SnapshotCall.Step.ValueType
+    needed_bytes: _builtins.int
+    """STEP_RECEIVE: the size of the group's volumes that travel in full. That of an increment is not known beforehand."""
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSnapshot]:
         """STEP_SEND and STEP_RECEIVE have one."""
@@ -2862,10 +2865,11 @@ class SnapshotCall(_message.Message):
         *,
         step: Global___SnapshotCall.Step.ValueType = ...,
         snapshots: _abc.Iterable[Global___VolumeSnapshot] | None = ...,
+        needed_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshots", b"snapshots", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed_bytes", b"needed_bytes", "snapshots", b"snapshots", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

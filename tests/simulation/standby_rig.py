@@ -84,7 +84,7 @@ class Pools:
     async def open(self, node_id: str, relayed: RelayCall) -> AsyncIterator[SimpleNamespace]:
         call = relayed.snapshot
         inputs: asyncio.Queue[RelayInput] = asyncio.Queue()
-        self.calls.append((node_id, call))
+        self.calls.append((node_id, call))  # it is empty if a volume is measured
 
         async def outputs() -> AsyncIterator[RelayOutput]:
             await asyncio.sleep(0.01)

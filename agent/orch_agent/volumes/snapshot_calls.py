@@ -48,6 +48,7 @@ class SnapshotCalls:
                     await inputs.next("proceed")
                     await streams.send(self._pool, snapshots[0], lambda data: client.send(RelayOutput(data=data)))
                 case SnapshotCall.STEP_RECEIVE:
+                    await asyncio.to_thread(self._pool.require_room, max(call.needed_bytes, ROOM_BYTES))
                     await self._receive(snapshots[0], client, inputs)
                 case _:
                     raise RelayFailed("UNIMPLEMENTED", "it does not know this step of a snapshot", "upgrade it")
@@ -70,7 +71,6 @@ class SnapshotCalls:
             progress = ImageTransfer(phase=ImageTransfer.PHASE_COPYING, done_bytes=done_bytes)
             await client.send(RelayOutput(image_transfer=progress))
 
-        await asyncio.to_thread(self._pool.require_room, ROOM_BYTES)
         await _report(client)
         await streams.receive(self._pool, snapshot, read, show)
 

@@ -32,15 +32,19 @@ class SnapshotLocks:
             raise FailedPrecondition(what, "it is being moved or failed over", "try again when that has finished")
         self._held.update(volumes)
         try:
-            tasks = {self._background[volume] for volume in volumes if volume in self._background}
-            for task in tasks:
-                task.cancel()
-            if tasks:
+            if tasks := self.interrupt(volumes):
                 await asyncio.wait(tasks)
             yield
         finally:
             self._held.difference_update(volumes)
             self.on_release(volumes)
+
+    def interrupt(self, volumes: Collection[str]) -> set[asyncio.Task[None]]:
+        """Cancels the leader's own work with the volumes, and returns its tasks."""
+        tasks = {self._background[volume] for volume in volumes if volume in self._background}
+        for task in tasks:
+            task.cancel()
+        return tasks
 
     def are_free(self, volumes: Collection[str]) -> bool:
         """Returns whether nothing works with the volumes' snapshots."""

@@ -26,7 +26,7 @@ from orch_manager.standbys.schedule import Attempts
 from orch_manager.standbys.sending import send_snapshot
 from orch_manager.standbys.superseded import remove_superseded
 from orch_manager.state.task_states import unschedulable_reason
-from orch_manager.state.volume_copies import node_name, volume_sources
+from orch_manager.state.volume_copies import CURRENT, node_name, volume_sources
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -35,7 +35,7 @@ from orch_manager.store.watch import Resync
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupFailure
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy, VolumeStandby
-from orch_rpc.errors import InvalidArgument, OrchError, ResourceExhausted
+from orch_rpc.errors import OrchError
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 
@@ -96,6 +96,9 @@ class _Runner:
         self._attempts: dict[str, Attempts] = {}
         #: The volumes whose users or nodes have changed, so that the standby may no longer suit them.
         self._changed: set[str] = set()
+        #: What `_note_changes` has not seen yet: the starts of the volume names in mounts, and IDs of nodes.
+        self._changed_sources: set[str] = set()
+        self._changed_nodes: set[str] = set()
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
@@ -146,25 +149,33 @@ class _Runner:
             if _is_followed(event.new):
                 self._copy_ids.add(event.object_id)
             volume = _volume_of(event.object_id)
+            if _ends_its_data(event):
+                self._parts.locks.interrupt([volume])
+                self._attempts.pop(volume, None)
             self._parts.cleaner.review(volume)
-            if not isinstance(event.new, VolumeCopy) or not event.new.HasField("standby"):
-                self._attempts.pop(volume, None)  # it has new data, or none
         elif isinstance(event.new, Service):
-            prefixes = tuple(source.partition("{{")[0] for source in volume_sources(event.new.spec.task))
-            self._changed.update(volume for volume in map(_volume_of, self._copy_ids) if volume.startswith(prefixes))
+            self._changed_sources.update(source.partition("{{")[0] for source in volume_sources(event.new.spec.task))
         elif event.kind is Node:
-            copies = filter(None, (self._store.get(VolumeCopy, each) for each in self._copy_ids))
-            affected = (
-                each for each in copies if each.standby.HasField("failure") or each.standby.node_id == event.object_id
-            )
-            self._changed.update(copy.volume for copy in affected)
+            self._changed_nodes.add(event.object_id)
+
+    def _note_changes(self) -> None:
+        """Adds the volumes whose standby may not suit the services and nodes that have changed, or may now work."""
+        prefixes, nodes = tuple(self._changed_sources), self._changed_nodes
+        self._changed_sources, self._changed_nodes = set(), set()
+        if not prefixes and not nodes:
+            return
+        for copy in filter(None, (self._store.get(VolumeCopy, each) for each in self._copy_ids)):
+            if copy.volume.startswith(prefixes) or copy.standby.node_id in nodes or copy.standby.HasField("failure"):
+                self._changed.add(copy.volume)
 
     async def _start_due(self) -> float:
         """Starts what is due, and returns the seconds until more is."""
+        self._note_changes()
         leads_ms = {volume: attempts.duration_ms for volume, attempts in self._attempts.items()}
         due_ms, unwanted = await self._store.read_in_thread("", partial(self._survey, list(self._copy_ids), leads_ms))
         if unwanted:
             await self._write("cannot remove a standby", partial(_clear_standbys, unwanted))
+        self._attempts = {volume: each for volume, each in self._attempts.items() if volume in due_ms}
         self._changed &= due_ms.keys()
         wait_s = _IDLE_S
         seen: set[str] = set()
@@ -236,10 +247,9 @@ class _Runner:
     async def _attempt(self, plan: _Plan, target: str, attempts: Attempts) -> None:
         try:
             with CancellationGuard():
-                failure = (
-                    plan.suitable if isinstance(plan.suitable, OrchError) else await self._send(plan, target, attempts)
-                )
-                if failure is not None:
+                if isinstance(plan.suitable, OrchError):
+                    await self._record_failure(plan.group, plan.suitable, attempts)
+                elif failure := await self._send(plan, target, attempts):
                     await self._record_failure(plan.group, failure, attempts)
         except Exception as error:  # nothing is on record, so the snapshot is still due
             attempts.add_failure(self._clock.monotonic_s(), plan.group.period_ms)
@@ -257,19 +267,14 @@ class _Runner:
         async with (self._first_turns if is_first else self._turns).take(group.node_id, target):
             if not group.is_current(self._store):
                 return None
+            self._parts.cleaner.note(group.node_id, group.volumes)
+            self._parts.cleaner.note(target, group.volumes)
             try:
                 standby = await streams.run_unattended(send_snapshot(streams, group, target, in_full=attempts.in_full))
             except OrchError as error:
-                attempts.in_full |= isinstance(error, InvalidArgument)
-                is_fault_of_target = streams.failed_node == node_name(self._store, target)
-                if is_fault_of_target and isinstance(error, ResourceExhausted):
-                    attempts.failing_since_ms[target] = 0
-                elif is_fault_of_target and not isinstance(error, InvalidArgument):
-                    attempts.failing_since_ms.setdefault(target, self._clock.unix_ms())
+                if streams.failed_node == node_name(self._store, target):
+                    attempts.add_refusal(target, error, self._clock.unix_ms())
                 return error
-            finally:
-                self._parts.cleaner.note(group.node_id, group.volumes)
-                self._parts.cleaner.note(target, group.volumes)
         if failure := self._images.failure(target, plan.images):
             standby.failure.CopyFrom(failure)
             standby.failure.since_unix_ms = group.standby.failure.since_unix_ms or standby.taken_at_unix_ms
@@ -313,6 +318,14 @@ class _Turns:
 
 def _is_followed(item: object) -> bool:
     return isinstance(item, VolumeCopy) and (item.is_subvolume or item.HasField("standby"))
+
+
+def _ends_its_data(event: Event) -> bool:
+    """Returns whether a current copy has been removed, lost or replaced. Its snapshot could not be recorded."""
+    old, new = event.old, event.new
+    if not isinstance(old, VolumeCopy) or old.state != CURRENT:
+        return False
+    return not isinstance(new, VolumeCopy) or (new.state, new.generation) != (old.state, old.generation)
 
 
 def _volume_of(copy_id: str) -> str:

@@ -13,7 +13,7 @@ from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
-from orch_rpc.errors import FailedPrecondition
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, ResourceExhausted
 from orch_support.units import format_duration_ms
 
 
@@ -37,6 +37,15 @@ class Attempts:
         wait_ms = min(defaults.STANDBY_RETRY_MS << min(self.failures, 20), period_ms, defaults.STANDBY_REPLACE_MS)
         self.failures += 1
         self.retry_at_s = now_s + wait_ms / 1000
+
+    def add_refusal(self, node_id: str, error: OrchError, now_ms: int) -> None:
+        """Notes that the receiving node has failed."""
+        if isinstance(error, ResourceExhausted):
+            self.failing_since_ms[node_id] = 0
+        elif isinstance(error, InvalidArgument) and not self.in_full:
+            self.in_full = True  # its parent may be damaged
+        else:
+            self.failing_since_ms.setdefault(node_id, now_ms)
 
     def given_up(self, now_ms: int) -> set[str]:
         """Returns the nodes that have failed for too long."""

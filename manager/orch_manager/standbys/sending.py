@@ -9,7 +9,8 @@ from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.standbys.groups import StandbyGroup
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id, origin_of, outdated
 from orch_manager.state.volume_copies import node_name
-from orch_proto.node_pb2 import ImageTransfer, RelayCall, SnapshotCall, VolumeReport, VolumeSnapshot
+from orch_proto import defaults
+from orch_proto.node_pb2 import ImageTransfer, RelayCall, SnapshotCall, VolumeReadCall, VolumeReport, VolumeSnapshot
 from orch_proto.objects_pb2 import VolumeStandby
 
 
@@ -35,24 +36,26 @@ async def send_snapshot(
     what = what or f"cannot send a snapshot of {', '.join(group.volumes)}"
     on_target = await list_snapshots(streams, what, target, group.volumes)
     on_source = await list_snapshots(streams, what, source, group.volumes)
+    common = {volume: set() if in_full else on_source[volume] & on_target[volume] for volume in group.volumes}
+    parents = {volume: max(ids, default="") for volume, ids in common.items()}
+    needed_bytes = await _measure(streams, what, source, [volume for volume in parents if not parents[volume]])
     now_ms = registry.clock.unix_ms()
     snapshot_id = new_snapshot_id(Origin(now_ms, source), registry.ids.new())
-    snapshots = []
-    unneeded = {}
-    for volume, generation in group.generations.items():
-        parent = "" if in_full else max(on_source[volume] & on_target[volume], default="")
-        snapshots.append(VolumeSnapshot(volume=volume, id=snapshot_id, parent_id=parent, generation=generation))
-        unneeded[volume] = outdated(registry.store, volume, source, on_source[volume] - {parent})
+    snapshots = [
+        VolumeSnapshot(volume=volume, id=snapshot_id, parent_id=parents[volume], generation=generation)
+        for volume, generation in group.generations.items()
+    ]
     async with AsyncExitStack() as stack:
         # The target comes first, so that no task is frozen for a snapshot that has nowhere to go.
         receivers = []
         for snapshot in snapshots:
-            call = RelayCall(snapshot=SnapshotCall(step=SnapshotCall.STEP_RECEIVE, snapshots=[snapshot]))
-            receiver, _ = await stack.enter_async_context(streams.open(what, target, call))
+            call = SnapshotCall(step=SnapshotCall.STEP_RECEIVE, snapshots=[snapshot], needed_bytes=needed_bytes)
+            receiver, _ = await stack.enter_async_context(streams.open(what, target, RelayCall(snapshot=call)))
             receiver.shown = ImageTransfer(volume=snapshot.volume, peer=node_name(registry.store, target))
             receivers.append(receiver)
         await _ask(streams, what, source, SnapshotCall(step=SnapshotCall.STEP_TAKE, snapshots=snapshots))
-        await delete_snapshots(streams, what, source, unneeded)
+        old = {name: outdated(registry.store, name, source, on_source[name] - {parents[name]}) for name in parents}
+        await delete_snapshots(streams, what, source, old)
         for snapshot, receiver in zip(snapshots, receivers, strict=True):
             await _relay(streams, what, source, snapshot, receiver)
     return VolumeStandby(node_id=target, snapshot_id=snapshot_id, taken_at_unix_ms=now_ms)
@@ -76,6 +79,15 @@ async def delete_snapshots(
     """Deletes snapshots, given by volume. Each is named, so the late call of a former leader cannot hit a newer one."""
     if snapshots := [VolumeSnapshot(volume=volume, id=each) for volume in ids for each in sorted(ids[volume])]:
         await _ask(streams, what, node_id, SnapshotCall(step=SnapshotCall.STEP_DELETE, snapshots=snapshots))
+
+
+async def _measure(streams: TransferStreams, what: str, node_id: str, volumes: Collection[str]) -> int:
+    """Returns the size of some volumes, so that a target that is too small refuses them before it has filled up."""
+    total_bytes = 0
+    for volume in volumes:
+        async with streams.open(what, node_id, RelayCall(volume_read=VolumeReadCall(name=volume))) as (_, report):
+            total_bytes += report.size_bytes
+    return min(total_bytes, defaults.SIZE_MAX_BYTES)
 
 
 async def _relay(streams: TransferStreams, what: str, source: str, snapshot: VolumeSnapshot, receiver: NodeEnd) -> None:
