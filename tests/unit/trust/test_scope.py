@@ -55,6 +55,7 @@ def test_a_deployer_can_manage_the_teams_stacks(scope: TeamScope) -> None:
         ("TransferVolume", control.TransferVolumeRequest(start={"name": "shop_data", "new_name": "blog_copy"})),
         ("HoldStack", control.HoldStackRequest(name="blog", stop=True)),
         ("PlanHold", control.HoldStackRequest(name="blog", stop=True)),
+        ("TransferVolume", control.TransferVolumeRequest(start={"name": "blog_data", "kind": "KIND_FAILOVER"})),
         ("PlanRestore", control.TransferVolumeRequest(start={"name": "blog_data"})),
         ("RemoveStack", control.RemoveStackRequest(name="blog")),
         ("ScaleServices", control.ScaleServicesRequest(scales=[control.ServiceScale(service="blog_web")])),

@@ -151,6 +151,8 @@ class Failover(Move):
                 if await self._has_data(plan.source, plan.volumes):
                     why = f"{self._name(plan.source)} answers again"
                     raise FailedPrecondition(plan.what, why, "to move the volume without any loss, repeat the command")
+                # The end of a lease takes a while, in which a node that was shut down may have run again.
+                self._require_consent(plan, await self._read(standby_group, plan.what, plan.volumes[0]))
                 replaced = await self._stop_users(plan, operation_id)
                 await self._switch(plan, operation_id, writers)
         for name in plan.volumes:
