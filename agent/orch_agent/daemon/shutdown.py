@@ -111,11 +111,11 @@ class NodeShutdown:
         await _wait_until(self._stop_remaining, limit_s)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
         await self._ingress.stop()
-        await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
-        is_reported = self._is_reported()
         failures = await self._hand_over_volumes()
         for failure in failures:
             log.warning("node.last_snapshot_failed", reason=failure)
+        await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
+        is_reported = self._is_reported()
         await self._session.close()
         stuck = [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_finished]
         log.info("node.stopped", leader_informed=is_reported, stuck_tasks=len(stuck))
