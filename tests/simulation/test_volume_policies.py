@@ -115,7 +115,7 @@ class Rig:
 
 def with_rig(scenario: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
     async def whole() -> None:
-        with patch.dict({}):
+        with patch("orch_manager.server.process.keep_standbys", AsyncMock()):
             rig = Rig(await running_cluster(1, stack(database(on="node2")), nodes=3))
             await rig.deploy(shop(data={}))
             with patch.object(TransferStreams, "open", rig.open):

@@ -13,7 +13,7 @@ from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.pods import pod_services
 from orch_manager.state.protection import policies_of
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, volume_sources
+from orch_manager.state.volume_copies import CURRENT, copies_of, current_copies, node_name, volume_sources
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -21,7 +21,7 @@ from orch_model.volumes.policies import record_name, slot_patterns
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
-from orch_proto.specs_pb2 import VolumeSpec
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, VolumeSpec
 from orch_support.text import first_few
 
 _NAMED: Final = 3
@@ -76,7 +76,9 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
             effects[_PRICE].append(name)
         volumes = volumes_of_record(after, record)
         copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
-        reasons = [_conversion_obstacle(after, copy) for copy in copies if copy.is_subvolume != is_on_btrfs(new)]
+        # A copy that was only created is converted too, once a task has started with it.
+        existing = (copy for volume in volumes for copy in current_copies(after, volume))
+        reasons = [_conversion_obstacle(after, copy) for copy in existing if copy.is_subvolume != is_on_btrfs(new)]
         if not all(reasons):
             effects[_TO_BTRFS if is_on_btrfs(new) else _TO_PLAIN].append(name)
         obstacles += list(filter(None, reasons))[:_NAMED]
@@ -121,4 +123,5 @@ def _allowed_nodes(reader: StoreReader, name: str) -> list[Node]:
     users = (service for service in queries.services(reader) if not names.isdisjoint(_sources(service)))
     members = (each for user in users for each in pod_services(reader, user) if not each.pending_delete)
     rules = [Requirements.from_task(task_states.new_task(each, 1, task_id="", now_ms=0)) for each in members]
-    return [node for node in reader.all(Node) if not any(broken_rule(each, NodeInfo(node)) for each in rules)]
+    nodes = (node for node in reader.all(Node) if node.spec.availability != NODE_AVAILABILITY_DRAIN)
+    return [node for node in nodes if not any(broken_rule(each, NodeInfo(node)) for each in rules)]

@@ -162,8 +162,6 @@ def _check_node(reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy]) -
     name = node.description.hostname
     if not all(copy.is_subvolume for copy in copies) and (problem := pool_problem(node)):
         raise FailedPrecondition(plan.what, f"{name} has no btrfs: {problem}", "fix that, or move it to another node")
-    if any(copy.is_leased for copy in copies):
-        raise FailedPrecondition(plan.what, "its lease has not been lifted yet", "wait a moment")
     reason = task_states.unschedulable_reason(node)
     if reason and planning.users(reader, plan.volumes, node.id):
         why = f"its users could not start again, because {name} is {reason}"
@@ -243,7 +241,6 @@ def _survey(reader: StoreReader) -> tuple[list[VolumeCopy], list[VolumeCopy]]:
 
 def _may_begin(reader: StoreReader, copy_id: str) -> bool:
     copy = reader.get(VolumeCopy, copy_id)
-    if copy is None or not needs_conversion(reader, copy) or _awaits_person(copy):
+    if copy is None or copy.HasField("hold") or not needs_conversion(reader, copy) or _awaits_person(copy):
         return False
-    is_free = not copy.HasField("hold") and not copy.is_leased
-    return is_free and task_states.node_is_up(reader.get(Node, copy.node_id)) and not any(_releasing(reader, copy))
+    return task_states.node_is_up(reader.get(Node, copy.node_id)) and not any(_releasing(reader, copy))
