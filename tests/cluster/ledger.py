@@ -89,7 +89,7 @@ def writing(playground: Playground, prefix: str) -> Iterator[list[Ack]]:
 
 def listed_copies(playground: Playground) -> list[LocalVolume]:
     request = control_pb2.CallNodesRequest(call={"volume_list": {"name": VOLUME}})
-    responses = playground._call_any(lambda stub: stub.CallNodes(request, timeout=20)).responses
+    responses = playground._call_any(lambda stub: stub.CallNodes(request, timeout=20)).answers
     return [copy for response in responses for copy in response.result.volume_list.volumes]
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 
 import pytest
 
 from cluster.ledger import SHORT_LEASE, STACK, add_row, listed_copies, wait_for_lease, writing
-from cluster.playground_driver import Playground, wait_for
-from cluster.standbys import standby_playground
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
+from cluster.standbys import SHORT_DEFAULTS, install_with_defaults, standby_playground
 
 pytestmark = pytest.mark.long
 
@@ -77,3 +79,25 @@ def test_only_the_loss_of_the_quorum_ends_a_lease(tmp_path: Path, busybox: str) 
         playground.deploy("ledger", stack.replace(", failover: {max_loss: 5m}", ", failover: off"))
         wait_for(lambda: not any(copy.is_leased for copy in listed_copies(playground)), "the lease to go")
         wait_for(lambda: not list(playground.node_layout(node).state_dir.glob("volumes/.leased/*")), "the mark to go")
+
+
+def test_a_lease_comes_back_after_a_migration_and_ends_on_etcd(tmp_path: Path, busybox: str) -> None:
+    """The other engine renews it, and a leader that is cut off from etcd does not."""
+    playground = Playground(
+        f"leases-{os.getpid()}", unique_subnet(5), tmp_path, 3, datastore="embedded", with_etcd=True
+    )
+    playground.program = install_with_defaults(tmp_path / "python", **SHORT_DEFAULTS | SHORT_LEASE)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.deploy("ledger", STACK.replace("PERIOD", "3s"), limit_s=120)
+        old = wait_for_lease(playground)
+        log = playground.node_layout(old).log_file
+        playground.orch("cluster", "migrate", *playground.datastore_options, limit_s=120)
+        assert wait_for_lease(playground) == old
+        assert "lease.lifted" in log.read_text()
+        with writing(playground, "row") as acks:
+            wait_for(lambda: acks, "an answer")
+            playground.partition(playground.node_layout(old).hostname)
+            wait_for(lambda: sum(ack.node != old for ack in acks) > 10, "the standby to answer", 120)
+        assert max(ack.at_s for ack in acks if ack.node == old) < min(ack.at_s for ack in acks if ack.node != old)
+        playground.recover(90)
