@@ -31,7 +31,7 @@ services:
       - -c
       - |
         mkdir -p /www/cgi-bin
-        printf '%s\\n' '#!/bin/sh' 'echo $$QUERY_STRING >>/data/rows && fsync /data/rows && echo && echo ok' >/www/cgi-bin/add
+        printf '%s\\n' '#!/bin/sh' 'echo $$QUERY_STRING >>/data/rows && sync /data/rows && echo Content-Type: text/plain && echo && echo ok' >/www/cgi-bin/add
         chmod +x /www/cgi-bin/add
         exec httpd -f -h /www
     stop_signal: KILL

@@ -27,7 +27,7 @@ def keeps_answering(playground: Playground, node: int) -> None:
 def test_a_power_cut_needs_no_command(tmp_path: Path, busybox: str) -> None:
     """With the real lease, and the leader on the same node. The status then states the time of the data."""
     with standby_playground(tmp_path, busybox, managers=3, workers=0) as playground:
-        result = playground.deploy("ledger", STACK.replace("PERIOD", "1m"), limit_s=120)
+        result = playground.deploy("ledger", STACK.replace("PERIOD", "5s"), limit_s=120)
         assert "stop answering" in result.stdout + result.stderr
         old = wait_for_lease(playground, 150)
         if (leader := playground.leader()) != old:

@@ -116,6 +116,7 @@ async def test_a_standby_that_is_too_old_is_not_promoted(rig: LeaseRig) -> None:
     assert (rig.answers(), trouble(rig)) == (True, "")
 
 
+@pytest.mark.long
 @simulated
 async def test_a_standby_that_is_down_is_not_promoted(rig: LeaseRig) -> None:
     """The status says so."""
@@ -125,6 +126,7 @@ async def test_a_standby_that_is_down_is_not_promoted(rig: LeaseRig) -> None:
     assert (rig.copy.state, trouble(rig)) == (CURRENT, "its standby is on node1, which is down")
 
 
+@pytest.mark.long
 @simulated
 async def test_renewals_resume_after_a_failed_failover(rig: LeaseRig) -> None:
     """The reason is shown until then."""
@@ -149,6 +151,7 @@ async def test_a_manual_failover_waits_for_a_node_that_still_asks(rig: LeaseRig)
     assert not rig.answers()
 
 
+@pytest.mark.long
 @simulated
 async def test_a_restart_of_the_daemon_may_take_minutes(rig: LeaseRig) -> None:
     """Nothing fails over meanwhile, and the next daemon gets the lease back."""
@@ -179,6 +182,7 @@ async def test_a_daemon_that_was_killed_neither_ends_nor_extends_the_lease(rig: 
     assert not rig.answers()
 
 
+@pytest.mark.long
 @simulated
 async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(rig: LeaseRig) -> None:
     """A migration may take minutes, and may never get to end its pause."""
@@ -195,6 +199,7 @@ async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(rig: LeaseRi
     await pause.__aexit__(None, None, None)
 
 
+@pytest.mark.long
 @simulated
 async def test_a_datastore_that_cannot_write_keeps_the_leases(rig: LeaseRig) -> None:
     """A fence is not lifted while its record says that it exists, so a pause is refused."""
@@ -206,6 +211,7 @@ async def test_a_datastore_that_cannot_write_keeps_the_leases(rig: LeaseRig) -> 
     assert now_s() < rig.fences["first"] < math.inf
 
 
+@pytest.mark.long
 @simulated
 async def test_the_lease_follows_the_policy_and_the_managers(rig: LeaseRig) -> None:
     """A node without a lease sends nothing."""
@@ -222,6 +228,7 @@ async def test_the_lease_follows_the_policy_and_the_managers(rig: LeaseRig) -> N
     assert (rig.fences["first"], trouble(rig)) == (math.inf, "the cluster has fewer than 3 managers")
 
 
+@pytest.mark.long
 @simulated
 async def test_a_task_that_could_lift_its_fence_is_refused(rig: LeaseRig) -> None:
     """If it runs already, for example in an old revision, the copy does not count as leased."""
@@ -234,6 +241,16 @@ async def test_a_task_that_could_lift_its_fence_is_refused(rig: LeaseRig) -> Non
     rig.connect()
     await asyncio.sleep(70)
     assert (rig.copy.is_leased, trouble(rig)) == (False, "node0 has not set up its lease")
+
+
+@simulated
+async def test_a_pod_has_one_fence(rig: LeaseRig) -> None:
+    """It is in the namespace of the first partner, even for the sharer of a sharer."""
+    for name, partner in (("second", "first"), ("third", "second")):
+        rig.users.append(new_user(name))
+        rig.users[-1].task.partner_task_id = partner
+        await rig.node.fence_before_start(rig.users[-1])
+    assert list(rig.fences) == ["first"]
 
 
 async def disturb(rig: LeaseRig) -> None:
@@ -306,6 +323,7 @@ def test_failover_is_refused_where_it_would_not_be_safe() -> None:
         "at least 3m": with_failover(database(), max_loss_ms=179_000),
         "is privileged": with_failover(database_with(privileges={"privileged": True})),
         "has cap_add NET_ADMIN": with_failover(database_with(cap_add=["net_admin"])),
+        "privileged hook": with_failover(database_with(post_start=[{"command": ["true"], "privileged": True}])),
         "writable bind mount /srv/sockets": with_failover(database_with(mounts=[socket])),
     }
 

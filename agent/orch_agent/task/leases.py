@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -175,10 +175,11 @@ class NodeLeases:
         if not self._until_ms:
             return
         async with self._lock:
-            owner = _namespace_owner(user.task)
-            members = self._namespaces_of(self._until_ms).get(owner)
-            if members is None:
+            namespaces = self._namespaces_of(self._until_ms)
+            owner = next((key for key, members in namespaces.items() if user in members), None)
+            if owner is None:
                 return
+            members = namespaces[owner]
             if bypass := self._bypass(members):
                 why = f"{bypass}, which a volume with failover does not allow: remove one of the two"
                 raise TaskFailure(why, FAILURE_REASON_START)
@@ -232,9 +233,10 @@ class NodeLeases:
     def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[User]]:
         """Returns all tasks in each network namespace that has a user of these volumes, by the task that owns it."""
         members = defaultdict(list)
+        partners = {user.task.id: user.task.partner_task_id for user in self._users()}
         for user in self._users():
             if user.has_network:
-                members[_namespace_owner(user.task)].append(user)
+                members[_namespace_owner(user.task.id, partners)].append(user)
         return {owner: users for owner, users in members.items() if self._volumes_of(users, volumes)}
 
     def _volumes_of(self, members: Collection[User], volumes: Iterable[str]) -> list[str]:
@@ -278,8 +280,13 @@ class NodeLeases:
         return saved.until_ms if saved.boot_id == _boot_id() else {}
 
 
-def _namespace_owner(task: Task) -> str:
-    return task.partner_task_id or task.id
+def _namespace_owner(task_id: str, partners: Mapping[str, str]) -> str:
+    """Follows a task's partners, because a partner may itself share the network of another."""
+    seen = set()
+    while task_id not in seen and partners.get(task_id):
+        seen.add(task_id)
+        task_id = partners[task_id]
+    return task_id
 
 
 @cache

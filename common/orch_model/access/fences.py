@@ -23,6 +23,8 @@ def fence_bypass(container: ContainerSpec, *, mounts_volume: bool = True) -> str
         container: it mounts a volume with `failover`, or shares its network with one that does.
         mounts_volume: whether it is the former.
     """
+    if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
+        return "has a privileged hook"
     for privilege in all_privileges(container):
         if privilege in _LIFTS_FENCE:
             return _LIFTS_FENCE[privilege]
