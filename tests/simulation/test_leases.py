@@ -30,7 +30,10 @@ def simulated(scenario: Callable[[LeaseRig], Awaitable[None]]) -> Callable[[Path
         async with leased(folder) as rig:
             await scenario(rig)
 
-    return lambda tmp_path: run(whole(tmp_path))
+    def test(tmp_path: Path) -> None:
+        run(whole(tmp_path))
+
+    return test
 
 
 async def mark_down(rig: LeaseRig, node_id: str) -> None:
