@@ -39,12 +39,12 @@ def install_with_defaults(home: Path, **defaults: int) -> Path:
 
 @contextmanager
 def standby_playground(
-    folder: Path, busybox: str, *, managers: int = 1, workers: int = 2, **defaults: int
+    folder: Path, busybox: str, *options: str, managers: int = 1, workers: int = 2, **defaults: int
 ) -> Iterator[Playground]:
-    """Runs a playground that accepts short periods, and has the image `test:1`."""
+    """Runs a playground that accepts short periods, and has the image `test:1`. `options` are those of `up`."""
     playground = Playground(f"standby-{os.getpid()}", unique_subnet(5), folder, managers=managers, workers=workers)
     playground.program = install_with_defaults(folder / "python", **SHORT_DEFAULTS | defaults)
-    with running_playground(playground):
+    with running_playground(playground, *options):
         build_test_image(playground, Path(busybox))
         yield playground
 

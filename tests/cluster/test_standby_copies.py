@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, wait_for
+from cluster.node_registry import busybox_image, registry_on_first_node
+from cluster.playground_driver import Playground, on_node, wait_for
 from cluster.standbys import snapshots_on, standby_of, standby_playground, wait_for_standby
+from unit.images.registries import USER
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 STACK = """
@@ -22,11 +24,18 @@ volumes:
   data: {x-orch: {standby: 2s}}
   wal: {x-orch: {standby: 1h}}
 """
+BLOG = """
+services:
+  app: {image: "%s", init: true, volumes: ["data:/data"], deploy: {placement: {constraints: [%s]}}}
+volumes:
+  data: {x-orch: {standby: 2s}}
+"""
 
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    with standby_playground(tmp_path_factory.mktemp("standby"), busybox) as playground:
+    folder = tmp_path_factory.mktemp("standby")
+    with standby_playground(folder, busybox, "--own-images", IMAGE_COPIES_CHECK_MS=2000) as playground:
         playground.deploy("shop", STACK)
         yield playground
 
@@ -60,7 +69,6 @@ def test_the_standby_follows(shop: Playground) -> None:
     node = wait_for_standby(shop, "shop_data")
     for each in (node, home(shop)):
         wait_for(lambda each=each: len(snapshots_on(shop, each, "shop_data")) == 1, "one snapshot")  # type: ignore[misc]
-    assert "test" in shop.orch("image", "ls", "--node", node).stdout
     assert shop.orch("events", "--since", "10m", "--until", "0s").stdout.count("standby") == 2
 
 
@@ -92,6 +100,25 @@ def test_the_way_back(shop: Playground) -> None:
     assert on_standby(shop, "file") == b"moved"
     assert standby_of(shop, "shop_data")[0] == old
     assert "was refused" not in shop.log_tail(1000)
+
+
+def test_the_standby_has_the_images(shop: Playground, busybox: str) -> None:
+    """It pulls that of the rollback with the login, and keeps it in a prune. Only node-1 reaches the registry."""
+    with registry_on_first_node(shop, requires_login=True) as registry:
+        on_node(shop.node, lambda: registry.push("app", "1", busybox_image(busybox, "standby")))
+        shop.orch("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin", stdin=USER[1])
+        shop.deploy("blog", BLOG % (f"{registry.host}/app:1", "node.hostname == node-1"))
+        shop.deploy("blog", BLOG % ("test:1", "node.hostname != node-3"))
+        shop.orch("volume", "move", "blog_data", "node-2")
+
+        def pulled() -> list[str]:
+            listed = shop.orch("image", "ls", "--node", "node-1", "--no-trunc", "--format", "{{.Repository}} {{.ID}}")
+            return [line.split()[1] for line in listed.stdout.splitlines() if "/app" in line]
+
+        shop.orch("image", "rm", "--force", "--node", "node-1", pulled()[0])
+        wait_for(pulled, "the image of the rollback", 60)
+    shop.orch("image", "prune", "--all", "--force")
+    assert pulled()
 
 
 def test_removal(shop: Playground) -> None:

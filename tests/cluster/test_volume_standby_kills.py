@@ -16,6 +16,7 @@ from cluster.interruptions import is_frozen, programs
 from cluster.playground_driver import Playground, wait_for
 from cluster.standbys import snapshots_on, standby_of, standby_playground, wait_for_standby
 from orch_agent.volumes.btrfs import receive_helper, subvolumes
+from orch_images.files import sync_tree
 from orch_playground.processes import ProcessId
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -141,7 +142,7 @@ def test_an_interrupted_copy_does_no_harm(shop: Shop, step: str, victim: str) ->
     stopped = shop.stop_at(step, task.status.container.pid)
     # No later snapshot is taken while this exists, so none can hide a damaged one.
     subvolumes.create(shop.data / "nested")
-    shop.write_blob(1 << 20)
+    sync_tree(shop.data)
     shop.kill(victim)
     if victim != "source-power":
         shop.wait_until_writing()  # while orchd is still gone or stopped
@@ -156,6 +157,7 @@ def test_an_interrupted_copy_does_no_harm(shop: Shop, step: str, victim: str) ->
     blob = (recorded / "blob").read_bytes()
     assert (node, hashlib.sha256(blob[32:]).digest()) == (shop.target, blob[:32])
 
+    shop.write_blob(1 << 20)
     subvolumes.remove(shop.data / "nested")
     assert wait_for_standby(cluster, "shop_data") == shop.target
     staging = recorded.parents[2] / "staging"

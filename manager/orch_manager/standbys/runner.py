@@ -35,7 +35,7 @@ from orch_manager.store.watch import Resync
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupFailure
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy, VolumeStandby
-from orch_rpc.errors import OrchError
+from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 
@@ -292,7 +292,11 @@ class _Runner:
     async def _record_failure(self, group: StandbyGroup, error: OrchError, attempts: Attempts) -> None:
         _log.warning("standby.failed", volumes=list(group.volumes), reason=error)
         limit = defaults.EVENT_OUTPUT_BYTES
-        failure = BackupFailure(why=(error.why or error.what)[:limit], advice=error.advice[:limit])
+        # The advice for a lost connection is to repeat a command.
+        advice = (
+            "orch tries again when the node is ready: orch node ls" if isinstance(error, Unavailable) else error.advice
+        )
+        failure = BackupFailure(why=(error.why or error.what)[:limit], advice=advice[:limit])
         await self._write(_what(group), partial(record_failure, group=group, failure=failure))
         attempts.add_failure(self._clock.monotonic_s(), group.period_ms)
 
