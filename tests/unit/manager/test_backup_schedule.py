@@ -5,7 +5,7 @@ from __future__ import annotations
 from orch_manager.backups import schedule
 from orch_model.cron import timing_problems
 from orch_proto import defaults
-from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, Retention
+from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, Retention, SavedBackup
 
 HOUR = 3_600_000
 DAY = 24 * HOUR
@@ -20,6 +20,14 @@ def test_a_backup_is_overdue_at_twice_its_interval() -> None:
     first = schedule.planned(BackupRecord(), DAILY, DAY)
     assert (first.due_at_unix_ms, first.overdue_at_unix_ms) == (DAY + defaults.BACKUP_DELAY_MS, 3 * DAY)
     assert schedule.planned(first, DAILY, 9 * DAY) == first
+
+
+def test_a_failover_makes_the_next_backup_due() -> None:
+    """Otherwise the latest one would have the data of the diverged copy. The schedule goes on afterwards."""
+    record = schedule.due_now(schedule.planned(BackupRecord(last={"time_unix_ms": DAY}), DAILY, DAY), DAY + HOUR)
+    assert schedule.is_due(schedule.planned(record, DAILY, DAY + HOUR), DAY + HOUR)
+    saved = SavedBackup(time_unix_ms=DAY + HOUR)
+    assert schedule.succeeded(record, saved, DAILY, DAY + 2 * HOUR).due_at_unix_ms == 2 * DAY
 
 
 def test_a_wrong_clock_does_not_end_the_backups() -> None:
