@@ -55,7 +55,7 @@ for name in "$@"; do
   [ -n "${benchmarks[$name]:-}" ] || { echo "record.sh: unknown benchmark $name: use ${!benchmarks[*]}" >&2; exit 2; }
 done
 
-apt-get install -qq --no-install-recommends crun dnsmasq-base iperf3 iptables nghttp2-client podman postgresql runc skopeo >/dev/null
+apt-get install -qq --no-install-recommends crun dnsmasq-base iperf3 iptables nghttp2-client podman runc skopeo >/dev/null
 tests/gateway/install-clients.sh --long
 PATH=$PWD/.venv/bin:$(tests/install-dockerd.sh):$PATH:/usr/sbin:/sbin
 export PYTHONPATH=tests

@@ -151,6 +151,7 @@ def main() -> None:
     options = parser.parse_args()
     busybox = shutil.which("busybox")
     assert busybox is not None, "install busybox-static"
+    assert Path("/usr/lib/postgresql").exists(), "install postgresql"
     with tempfile.TemporaryDirectory() as folder, standby_playground(Path(folder), busybox) as playground:
         playground.orch("node", "update", "--availability", "pause", "node-3")
         deploy(playground, "snapshots: btrfs")

@@ -50,7 +50,9 @@ class VolumeCalls:
         if call.sizes:
             for volume in volumes:
                 volume.size_bytes = tree_bytes(Path(volume.mountpoint))
-        with_snapshots = [name for name in self._store.pool.volumes_with_snapshots() if call.name in ("", name)]
+        with_snapshots = []
+        with suppress(OSError):  # a damaged pool must not hide the other volumes
+            with_snapshots = [name for name in self._store.pool.volumes_with_snapshots() if call.name in ("", name)]
         return calls.VolumeListResult(
             volumes=volumes, removed=self._store.noted_removals(), with_snapshots=with_snapshots
         )
