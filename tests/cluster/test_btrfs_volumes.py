@@ -76,7 +76,9 @@ def test_a_volume_on_btrfs_from_creation_to_leaving(node: Playground) -> None:
     node.orch("volume", "import", "--force", DATA, str(node.folder / "later.tar"), limit_s=90)
     assert all(forms(node).values())
     mount = f"type=volume,src={DATA},dst=/part,volume-subpath=part"
-    assert "later" in node.orch("run", "--rm", "--mount", mount, "test:1", "cat", "/part/rows").stdout
+    node.orch("service", "create", "--name", "reader", "--mount", mount, "test:1")
+    assert node.orch("exec", "reader", "cat", "/part/rows").stdout == "later\n"
+    node.orch("service", "rm", "reader")
 
     inside(node, "echo synced >/data/part/rows; sync -f /data")
     first = device(node)
