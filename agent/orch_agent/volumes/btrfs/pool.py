@@ -108,9 +108,10 @@ class Pool:
                 elif self.path.is_symlink():
                     self._follow_directory()
             except OSError as error:
-                if str(error) != self._mount_problem:
-                    log.warning("pool.mount_failed", path=str(self._file.path), why=str(error))
-                self._mount_problem = str(error)
+                why = error.strerror or str(error)
+                if why != self._mount_problem:
+                    log.warning("pool.mount_failed", path=str(self._file.path), why=why)
+                self._mount_problem = why
         return self.is_mounted()
 
     def prepare(self) -> None:
