@@ -70,8 +70,9 @@ def test_only_the_loss_of_the_quorum_ends_a_lease(tmp_path: Path, busybox: str) 
         wait_for(lambda: "lease.ended" in playground.node_layout(node).log_file.read_text(), "the lease to end", 60)
         for number in range(5):
             assert not add_row(playground, node, f"fenced{number}")
-        print(playground.run_on(node, "orch", "--stale", "ps", ok=False))
-        print(playground.orch("status", ok=False, node=6 - first - second).stdout)
+        survivor = 6 - first - second
+        assert "stop answering" in playground.orch("status", ok=False, node=survivor).stdout
+        assert "stop answering" in playground.orch("--stale", "ps", node=survivor).stderr
         playground.recover(90)
         wait_for(lambda: add_row(playground, node, "again"), "an answer", 60)
         assert [each.id for each in playground.running("ledger_db")] == [task.id]

@@ -6,12 +6,12 @@ import argparse
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_proto import defaults
-from orch_proto.control_pb2 import Filter
+from orch_proto.control_pb2 import ClusterInfoResponse, Filter
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskState
 
@@ -38,7 +38,14 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
                 earlier = await cluster.tasks.list(brief=True, service=restarting[: defaults.FILTER_VALUES])
         faulted = await cluster.services.list(*filters, faulted="true")
         nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
+        # Without a leader, no node can report that its tasks are fenced.
+        info = await cluster.cluster.info() if arguments.stale else ClusterInfoResponse()
     print_tasks(tasks, nodes, arguments, earlier=earlier, services=faulted)
+    if info.no_leader_for_ms and info.leased_volumes:
+        warn(
+            f"the tasks that mount {', '.join(info.leased_volumes)} stop answering "
+            f"after {defaults.LEASE_MS // 1000} s without a leader, because of failover"
+        )
     return EXIT_OK
 
 

@@ -322,7 +322,10 @@ class Affinities:
     def _way_on(self, volume: str, info: NodeInfo) -> str:
         """Returns how the users of a protected volume can go on without its node."""
         index = self._nodes.volumes
-        if self._has_standby(index.copies(volume).get(info.node.id) or VolumeCopy()):
+        copy = index.copies(volume).get(info.node.id) or VolumeCopy()
+        if self._has_standby(copy) and copy.is_leased:
+            return "it fails over when its lease has ended, or orch status says why not"
+        if self._has_standby(copy):
             return f"to go on from its standby: orch volume failover {volume}"
         if index.policies(volume).HasField("backup"):
             return f"to go on from its last backup: orch volume restore {volume}"
