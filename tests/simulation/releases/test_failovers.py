@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -70,8 +71,8 @@ def serves(node: ProgramNode) -> bool:
     return {each.role for each in node.processes.values()} == {"site", "sidecar"}
 
 
-def failover(**options: object) -> VolumeTransfer:
-    return VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=DATA, **options)  # type: ignore[arg-type]
+def failover(**options: Any) -> VolumeTransfer:
+    return VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=DATA, **options)
 
 
 async def lose_writes(world: World) -> tuple[ProgramNode, ProgramNode]:

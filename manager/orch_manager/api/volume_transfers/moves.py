@@ -183,7 +183,9 @@ class Move(Transfer):
         is_superseded = there is not None and there.state == SUPERSEDED
         # An empty volume is never worth more than old data.
         may_replace = plan.force or name in plan.kept or (is_superseded and not found.is_empty)
-        return calls.VolumeWriteCall(name=name, replace=may_replace, labels=found.labels, keep_as=plan.kept.get(name))
+        return calls.VolumeWriteCall(
+            name=name, replace=may_replace, labels=found.labels, keep_as=plan.kept.get(name, "")
+        )
 
     async def _send_ahead(self, plan: Plan, ends: _Ends) -> None:
         """Sends snapshots while the users run, until little is left for the time that they are stopped."""
@@ -244,7 +246,7 @@ class Move(Transfer):
         group_id = self._leader.registry.ids.new()
         writers = []
         for name, options in writes.items():
-            write = calls.VolumeWriteCall(name=name, keep_as=plan.kept.get(name), group_id=group_id)
+            write = calls.VolumeWriteCall(name=name, keep_as=plan.kept.get(name, ""), group_id=group_id)
             write.group_size = len(writes)
             write.as_subvolume, write.snapshot_id = True, snapshot_id
             write.MergeFrom(options)

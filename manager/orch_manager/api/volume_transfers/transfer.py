@@ -270,7 +270,9 @@ class Transfer(ABC):
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
         for name, size_bytes in sizes.items():
-            await self._report(plan, TransferredVolume(name=name, size_bytes=size_bytes, kept_as=plan.kept.get(name)))
+            await self._report(
+                plan, TransferredVolume(name=name, size_bytes=size_bytes, kept_as=plan.kept.get(name, ""))
+            )
         await self._wait_for_users(plan, replaced)
 
     def _add_nodes(self, plan: Plan, result: TransferredVolume) -> None:
