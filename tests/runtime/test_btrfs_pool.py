@@ -25,9 +25,9 @@ from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.host.capacity import read_disks
 from orch_agent.observability.consumers import disk_consumers
 from orch_agent.volumes.btrfs import subvolumes
-from orch_agent.volumes.btrfs.monitor import PoolMonitor
 from orch_agent.volumes.btrfs.pool import POOL_FILE, PoolOptions
 from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeInUse
+from orch_agent.volumes.pool_monitor import PoolMonitor
 from orch_agent.volumes.reading import fingerprint
 from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_images.store import ImageStore

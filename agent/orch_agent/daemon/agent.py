@@ -82,8 +82,8 @@ from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
-from orch_agent.volumes.btrfs.monitor import PoolMonitor
 from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.pool_monitor import PoolMonitor
 from orch_agent.volumes.snapshot_calls import SnapshotCalls
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers

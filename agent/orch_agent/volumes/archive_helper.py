@@ -17,7 +17,7 @@ import msgspec
 
 from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
 from orch_agent.volumes import reading, unpacking
-from orch_agent.volumes.errors import VolumeError
+from orch_agent.volumes.errors import NoSpace, VolumeError
 from orch_images import files
 from orch_images.errors import ImageError
 from orch_kernel import KernelError, private_root, process
@@ -116,7 +116,7 @@ def _work(request: Pack | Unpack, agent: AgentChannel) -> Report:
         if os.geteuid() == 0:  # orchd is always root, at least in a user namespace
             private_root.enter(writable=[Path(request.directory)], readable=(), hidden=())
         return _pack(request, agent) if isinstance(request, Pack) else _unpack(request, agent)
-    except unpacking.NoSpace as error:
+    except NoSpace as error:
         raise HelperError("RESOURCE_EXHAUSTED", error.reason, error.advice) from error
     except ImageError as error:
         raise HelperError("INVALID_ARGUMENT", error.reason, error.advice) from error

@@ -178,7 +178,7 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
         directories.append(sys.prefix)
         if site.ENABLE_USER_SITE:
             directories.append(site.getusersitepackages())
-    parts = []
+    parts: list[str] = []
     for directory in map(os.path.realpath, directories):
         # The subdirectory `binds` is set aside for the data of bind mounts.
         if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds"):
