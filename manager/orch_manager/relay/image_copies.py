@@ -23,7 +23,15 @@ from orch_manager.store.watch import Resync
 from orch_model.compatibility import is_newer
 from orch_proto import defaults
 from orch_proto.control_pb2 import UncopiedImage
-from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, ImagePullCall, NodeCall, RegistryLogin, RelayCall
+from orch_proto.node_pb2 import (
+    ImageFetchCall,
+    ImageInspectCall,
+    ImagePullCall,
+    NodeCall,
+    RegistryLogin,
+    RelayCall,
+    RelayInput,
+)
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import OrchError, Unavailable, from_call_error
@@ -167,6 +175,8 @@ class ImageCopies:
             with self._permits.permitting(node_id, call):
                 async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node_id, call) as relay:
                     async for output in relay.outputs():
+                        if output.ready:  # a pull waits for an upload, like every job
+                            await relay.send(RelayInput(end_of_data=True))
                         if output.HasField("error"):
                             raise from_call_error(output.error.code, output.error.message)
                         if output.HasField("result"):
