@@ -17,6 +17,8 @@ from orch_proto.objects_pb2 import Task
 StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The actions that do not continue a sentence as they are.
+#: The action of a volume that has switched to its standby.
+FAILED_OVER: Final = "failed over"
 _PHRASES: Final = {
     "gap": "is incomplete",
     "leader": "became the leader",
@@ -35,6 +37,10 @@ _PHRASES: Final = {
     "backup failed": "has a failed backup",
     "backups damaged": "has damaged backups",
     "backups repaired": "has sound backups again",
+    "standby ready": "has a standby",
+    "standby replaced": "has another standby",
+    "standby failing": "has a failing standby",
+    "standby recovered": "has a working standby again",
     "woken": "was woken",
     "rejected": "was rejected",
     "out of memory": "ran out of memory",

@@ -3036,9 +3036,12 @@ class ClusterInfoResponse(_message.Message):
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
+    FAILOVER_TROUBLES_FIELD_NUMBER: _builtins.int
+    LEASED_VOLUMES_FIELD_NUMBER: _builtins.int
     UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
     EXPIRING_USERS_FIELD_NUMBER: _builtins.int
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
+    TROUBLED_VOLUMES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -3098,6 +3101,14 @@ class ClusterInfoResponse(_message.Message):
         """The first few that the caller may see, of those that have failed, are damaged or are overdue."""
 
     @_builtins.property
+    def failover_troubles(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailoverTrouble]:
+        """Only the leader knows them."""
+
+    @_builtins.property
+    def leased_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first volumes whose users need a leader to answer."""
+
+    @_builtins.property
     def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
         """The first few. Members of teams get none."""
 
@@ -3108,6 +3119,10 @@ class ClusterInfoResponse(_message.Message):
     @_builtins.property
     def removed_trusted_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the trusted networks that have been removed. Members of teams get none."""
+
+    @_builtins.property
+    def troubled_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeProtection]:
+        """The first few that the caller may see, of those that await a conversion, or whose standby is unsound or needed."""
 
     def __init__(
         self,
@@ -3137,17 +3152,87 @@ class ClusterInfoResponse(_message.Message):
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
         upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
+        failover_troubles: _abc.Iterable[Global___FailoverTrouble] | None = ...,
+        leased_volumes: _abc.Iterable[_builtins.str] | None = ...,
         uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
         expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
+        troubled_volumes: _abc.Iterable[Global___VolumeProtection] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
+
+@_typing.final
+class VolumeProtection(_message.Message):
+    """A current or lost copy, and what the policies of its volume ask for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPY_FIELD_NUMBER: _builtins.int
+    STANDBY_MS_FIELD_NUMBER: _builtins.int
+    HAS_BACKUP_FIELD_NUMBER: _builtins.int
+    NEEDS_CONVERSION_FIELD_NUMBER: _builtins.int
+    standby_ms: _builtins.int
+    has_backup: _builtins.bool
+    needs_conversion: _builtins.bool
+    """It has yet to be copied to btrfs, or back."""
+    @_builtins.property
+    def copy(self) -> _objects_pb2.VolumeCopy: ...
+    def __init__(
+        self,
+        *,
+        copy: _objects_pb2.VolumeCopy | None = ...,
+        standby_ms: _builtins.int = ...,
+        has_backup: _builtins.bool = ...,
+        needs_conversion: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "has_backup", b"has_backup", "needs_conversion", b"needs_conversion", "standby_ms", b"standby_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeProtection: _TypeAlias = VolumeProtection  # noqa: Y015
+
+@_typing.final
+class FailoverTrouble(_message.Message):
+    """A volume with `failover` that the leader would not switch to its standby."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    IS_DUE_FIELD_NUMBER: _builtins.int
+    HAS_LEASE_ENDED_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    node_id: _builtins.str
+    """The node that has its data."""
+    why: _builtins.str
+    is_due: _builtins.bool
+    """That node is silent, so a person must decide now."""
+    has_lease_ended: _builtins.bool
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        why: _builtins.str = ...,
+        is_due: _builtins.bool = ...,
+        has_lease_ended: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_lease_ended", b"has_lease_ended", "is_due", b"is_due", "node_id", b"node_id", "volume", b"volume", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailoverTrouble: _TypeAlias = FailoverTrouble  # noqa: Y015
 
 @_typing.final
 class UncopiedImage(_message.Message):
@@ -3675,6 +3760,8 @@ class VolumeTransfer(_message.Message):
         """Moves all volumes off `source`, each to a node that suits its users."""
         KIND_RESTORE: VolumeTransfer._Kind.ValueType  # 5
         """Like an import, from the backup target."""
+        KIND_FAILOVER: VolumeTransfer._Kind.ValueType  # 6
+        """Like a restore, from the standby. If the volume's node answers, it is a move to the standby's node."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: VolumeTransfer.Kind.ValueType  # 0
@@ -3687,6 +3774,8 @@ class VolumeTransfer(_message.Message):
     """Moves all volumes off `source`, each to a node that suits its users."""
     KIND_RESTORE: VolumeTransfer.Kind.ValueType  # 5
     """Like an import, from the backup target."""
+    KIND_FAILOVER: VolumeTransfer.Kind.ValueType  # 6
+    """Like a restore, from the standby. If the volume's node answers, it is a move to the standby's node."""
 
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -3696,6 +3785,7 @@ class VolumeTransfer(_message.Message):
     AVOIDED_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     NEW_NAME_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -3703,11 +3793,15 @@ class VolumeTransfer(_message.Message):
     target: _builtins.str
     """The node that gets the data. If it is empty, the leader chooses."""
     force: _builtins.bool
-    """Import and move: replace existing data. Evacuate: skip the volumes that cannot move."""
+    """Import and move: replace existing data. Evacuate: skip the volumes that cannot move.
+    Failover: accept the loss of whatever was written after the standby's snapshot.
+    """
     at_unix_ms: _builtins.int
     """Restore: use the newest backup that is not later than this. 0: the newest of all."""
     new_name: _builtins.str
     """Restore: fill a new volume with this name instead."""
+    snapshot_id: _builtins.str
+    """Failover: accept the loss of what was written after this snapshot, and after no other."""
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Evacuate: nodes that must not get a volume, because they are drained too."""
@@ -3723,10 +3817,11 @@ class VolumeTransfer(_message.Message):
         avoided: _abc.Iterable[_builtins.str] | None = ...,
         at_unix_ms: _builtins.int = ...,
         new_name: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3740,6 +3835,12 @@ class RestorePlan(_message.Message):
     STOPPED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     BACKUP_TIMES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    snapshot_id: _builtins.str
+    """Failover: the snapshot that the caller must accept. Empty if nothing is lost."""
+    summary: _builtins.str
+    """Failover: says what is lost, and why."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.TransferredVolume]:
         """What the restore would report. The name in `kept_as` has the time of the plan instead of that of the restore."""
@@ -3761,10 +3862,12 @@ class RestorePlan(_message.Message):
         stopped: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         backup_times_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+        snapshot_id: _builtins.str = ...,
+        summary: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_times_unix_ms", b"backup_times_unix_ms", "stopped", b"stopped", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_times_unix_ms", b"backup_times_unix_ms", "snapshot_id", b"snapshot_id", "stopped", b"stopped", "summary", b"summary", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

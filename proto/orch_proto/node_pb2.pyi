@@ -650,6 +650,7 @@ class LocalVolume(_message.Message):
     IS_EMPTY_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
+    IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
@@ -657,6 +658,10 @@ class LocalVolume(_message.Message):
     IS_MISSING_FIELD_NUMBER: _builtins.int
     IS_UNSEEN_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_UNIX_MS_FIELD_NUMBER: _builtins.int
+    STANDBY_MS_FIELD_NUMBER: _builtins.int
+    STANDBY_NODE_FIELD_NUMBER: _builtins.int
+    STANDBY_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_LEASED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     created_at_unix_ms: _builtins.int
@@ -672,16 +677,25 @@ class LocalVolume(_message.Message):
     """The node refuses tasks that expect a generation below this one."""
     is_kept: _builtins.bool
     """The node deletes it only for a VolumeRemoveCall with names_copy."""
+    is_subvolume: _builtins.bool
+    """Its data is in the node's pool."""
     state: _types_pb2.VolumeCopyState.ValueType
     """The manager sets the remaining fields. The state is unspecified for a volume that ties no task to its node."""
     is_held: _builtins.bool
     """A move or an import is using it."""
     is_missing: _builtins.bool
-    """It is on record, but not on the node's disk."""
+    """It is on record, but not on the node's disk. The node sets this too, if it lacks the subvolume."""
     is_unseen: _builtins.bool
     """It is on record, and the node did not answer or was not asked."""
     last_backup_unix_ms: _builtins.int
     """The time of the data in its last backup, or 0."""
+    standby_ms: _builtins.int
+    """For a current or lost copy: how often its standby should get a snapshot, or 0."""
+    standby_node: _builtins.str
+    """The name of the node that has its standby, and the time of the data there. Empty and 0 if it has none."""
+    standby_unix_ms: _builtins.int
+    is_leased: _builtins.bool
+    """See VolumeCopy.is_leased."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -717,6 +731,7 @@ class LocalVolume(_message.Message):
         is_empty: _builtins.bool = ...,
         superseded_below: _builtins.int = ...,
         is_kept: _builtins.bool = ...,
+        is_subvolume: _builtins.bool = ...,
         state: _types_pb2.VolumeCopyState.ValueType = ...,
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         users: _abc.Iterable[_builtins.str] | None = ...,
@@ -724,10 +739,14 @@ class LocalVolume(_message.Message):
         is_missing: _builtins.bool = ...,
         is_unseen: _builtins.bool = ...,
         last_backup_unix_ms: _builtins.int = ...,
+        standby_ms: _builtins.int = ...,
+        standby_node: _builtins.str = ...,
+        standby_unix_ms: _builtins.int = ...,
+        is_leased: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
@@ -786,11 +805,14 @@ class VolumeCreateCall(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     HOLDS_DATA_FIELD_NUMBER: _builtins.int
     IS_EXPECTED_FIELD_NUMBER: _builtins.int
+    AS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     holds_data: _builtins.bool
     """The user chose this node, so its copy counts as the volume's data even while it is empty."""
     is_expected: _builtins.bool
     """Set by the manager: the node should have it already, and must not create it empty."""
+    as_subvolume: _builtins.bool
+    """Set by the manager: a new volume is a subvolume, if the node can have a pool."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -807,10 +829,11 @@ class VolumeCreateCall(_message.Message):
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         holds_data: _builtins.bool = ...,
         is_expected: _builtins.bool = ...,
+        as_subvolume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds_data", b"holds_data", "is_expected", b"is_expected", "labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_subvolume", b"as_subvolume", "holds_data", b"holds_data", "is_expected", b"is_expected", "labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -950,21 +973,27 @@ class VolumeListResult(_message.Message):
 
     VOLUMES_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    WITH_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LocalVolume]: ...
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that were removed on the node without a manager. Only managers see this."""
 
+    @_builtins.property
+    def with_snapshots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that have snapshots in the node's pool. Only managers see this."""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[Global___LocalVolume] | None = ...,
         removed: _abc.Iterable[_builtins.str] | None = ...,
+        with_snapshots: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "volumes", b"volumes", "with_snapshots", b"with_snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2708,6 +2737,8 @@ class VolumeWriteCall(_message.Message):
     KEEP_AS_FIELD_NUMBER: _builtins.int
     GROUP_ID_FIELD_NUMBER: _builtins.int
     GROUP_SIZE_FIELD_NUMBER: _builtins.int
+    AS_SUBVOLUME_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     exact: _builtins.bool
     """As in VolumeReadCall. The second report has the fingerprint."""
@@ -2719,6 +2750,12 @@ class VolumeWriteCall(_message.Message):
     group_id: _builtins.str
     """The calls with the same ID replace their volumes together, at the first `proceed`, or not at all."""
     group_size: _builtins.int
+    as_subvolume: _builtins.bool
+    """The new data is a subvolume in the node's pool."""
+    snapshot_id: _builtins.str
+    """Stages a writable snapshot of this snapshot of the volume, in place of an archive. It implies `as_subvolume`.
+    The messages are those of `backup`, but the node needs the snapshot for its first report.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2737,14 +2774,106 @@ class VolumeWriteCall(_message.Message):
         keep_as: _builtins.str = ...,
         group_id: _builtins.str = ...,
         group_size: _builtins.int = ...,
+        as_subvolume: _builtins.bool = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "exact", b"exact", "group_id", b"group_id", "group_size", b"group_size", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_subvolume", b"as_subvolume", "backup", b"backup", "exact", b"exact", "group_id", b"group_id", "group_size", b"group_size", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeWriteCall: _TypeAlias = VolumeWriteCall  # noqa: Y015
+
+@_typing.final
+class VolumeSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    id: _builtins.str
+    parent_id: _builtins.str
+    """A snapshot that both nodes have, so that only the changes travel. Empty: everything travels."""
+    generation: _builtins.int
+    """The generation of the copy, as the leader knows it."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        id: _builtins.str = ...,
+        parent_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "id", b"id", "parent_id", b"parent_id", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeSnapshot: _TypeAlias = VolumeSnapshot  # noqa: Y015
+
+@_typing.final
+class SnapshotCall(_message.Message):
+    """Sent only by the leader. Each step sends one report, and then its result. See decision 108."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Step:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SnapshotCall._Step.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STEP_UNSPECIFIED: SnapshotCall._Step.ValueType  # 0
+        STEP_LIST: SnapshotCall._Step.ValueType  # 1
+        """Reports the snapshots of the volumes."""
+        STEP_TAKE: SnapshotCall._Step.ValueType  # 2
+        """Takes the snapshots at one moment. They have one ID."""
+        STEP_DELETE: SnapshotCall._Step.ValueType  # 3
+        STEP_SEND: SnapshotCall._Step.ValueType  # 4
+        """After `proceed`, sends the output of `btrfs send` in data frames, compressed with zstd."""
+        STEP_RECEIVE: SnapshotCall._Step.ValueType  # 5
+        """Reads those frames. The result follows when the snapshot is on disk. INVALID_ARGUMENT: the stream was refused."""
+
+    class Step(_Step, metaclass=_StepEnumTypeWrapper): ...
+    STEP_UNSPECIFIED: SnapshotCall.Step.ValueType  # 0
+    STEP_LIST: SnapshotCall.Step.ValueType  # 1
+    """Reports the snapshots of the volumes."""
+    STEP_TAKE: SnapshotCall.Step.ValueType  # 2
+    """Takes the snapshots at one moment. They have one ID."""
+    STEP_DELETE: SnapshotCall.Step.ValueType  # 3
+    STEP_SEND: SnapshotCall.Step.ValueType  # 4
+    """After `proceed`, sends the output of `btrfs send` in data frames, compressed with zstd."""
+    STEP_RECEIVE: SnapshotCall.Step.ValueType  # 5
+    """Reads those frames. The result follows when the snapshot is on disk. INVALID_ARGUMENT: the stream was refused."""
+
+    STEP_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    NEEDED_BYTES_FIELD_NUMBER: _builtins.int
+    step: Global___SnapshotCall.Step.ValueType
+    needed_bytes: _builtins.int
+    """STEP_RECEIVE: the size of the group's volumes that travel in full. That of an increment is not known beforehand."""
+    @_builtins.property
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSnapshot]:
+        """STEP_SEND and STEP_RECEIVE have one."""
+
+    def __init__(
+        self,
+        *,
+        step: Global___SnapshotCall.Step.ValueType = ...,
+        snapshots: _abc.Iterable[Global___VolumeSnapshot] | None = ...,
+        needed_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed_bytes", b"needed_bytes", "snapshots", b"snapshots", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotCall: _TypeAlias = SnapshotCall  # noqa: Y015
 
 @_typing.final
 class VolumeReport(_message.Message):
@@ -2775,6 +2904,7 @@ class VolumeReport(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     is_empty: _builtins.bool
     fingerprint: _builtins.str
@@ -2783,6 +2913,8 @@ class VolumeReport(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSnapshot]: ...
     def __init__(
         self,
         *,
@@ -2791,10 +2923,11 @@ class VolumeReport(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         fingerprint: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        snapshots: _abc.Iterable[Global___VolumeSnapshot] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_empty", b"is_empty", "labels", b"labels", "size_bytes", b"size_bytes", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_empty", b"is_empty", "labels", b"labels", "size_bytes", b"size_bytes", "snapshots", b"snapshots", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2812,6 +2945,7 @@ class TransferredVolume(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     BACKUP_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
     KEPT_AS_FIELD_NUMBER: _builtins.int
+    IS_SOURCE_STANDBY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
     """The node that was read, or whose copy was replaced. Empty if there is none."""
@@ -2819,9 +2953,11 @@ class TransferredVolume(_message.Message):
     """The node that was written. Empty for an export."""
     size_bytes: _builtins.int
     backup_time_unix_ms: _builtins.int
-    """Restore: the moment of the data."""
+    """Restore and failover: the moment of the data. 0 for a failover that was a move."""
     kept_as: _builtins.str
-    """Restore: the volume on `target` that has the data which was there before. Empty if there was none."""
+    """Restore and failover: the volume on `target` that has the data which was there before. Empty if there was none."""
+    is_source_standby: _builtins.bool
+    """Move: the old node has the standby now, so the leader removes its copy."""
     def __init__(
         self,
         *,
@@ -2831,10 +2967,11 @@ class TransferredVolume(_message.Message):
         size_bytes: _builtins.int = ...,
         backup_time_unix_ms: _builtins.int = ...,
         kept_as: _builtins.str = ...,
+        is_source_standby: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "kept_as", b"kept_as", "name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_source_standby", b"is_source_standby", "kept_as", b"kept_as", "name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3183,6 +3320,7 @@ class RelayCall(_message.Message):
     VOLUME_READ_FIELD_NUMBER: _builtins.int
     VOLUME_WRITE_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
     Safe: the server overwrites it.
@@ -3245,6 +3383,8 @@ class RelayCall(_message.Message):
     def volume_write(self) -> Global___VolumeWriteCall: ...
     @_builtins.property
     def backup(self) -> _backups_pb2.BackupCall: ...
+    @_builtins.property
+    def snapshot(self) -> Global___SnapshotCall: ...
     def __init__(
         self,
         *,
@@ -3276,12 +3416,13 @@ class RelayCall(_message.Message):
         volume_read: Global___VolumeReadCall | None = ...,
         volume_write: Global___VolumeWriteCall | None = ...,
         backup: _backups_pb2.BackupCall | None = ...,
+        snapshot: Global___SnapshotCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "snapshot", b"snapshot", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "snapshot", b"snapshot", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write", "backup"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write", "backup", "snapshot"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 

@@ -920,6 +920,7 @@ class NodeDescription(_message.Message):
     DEVICE_PROBLEMS_FIELD_NUMBER: _builtins.int
     DENIED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     SHORTAGES_FIELD_NUMBER: _builtins.int
+    BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -931,6 +932,8 @@ class NodeDescription(_message.Message):
     """The port on which the node serves the web page if it is a manager. Services cannot publish it."""
     route_problem: _builtins.str
     """Why the node cannot serve routes, and what to do about it. Empty if it can."""
+    btrfs_problem: _builtins.str
+    """Why the node cannot put volumes on btrfs, and what to do about it. Empty if it can."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -991,10 +994,11 @@ class NodeDescription(_message.Message):
         device_problems: _abc.Iterable[_builtins.str] | None = ...,
         denied_privileges: _abc.Iterable[_builtins.str] | None = ...,
         shortages: _abc.Iterable[Global___Shortage] | None = ...,
+        btrfs_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1049,7 +1053,8 @@ class Consumer(_message.Message):
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """Of a disk: "volume", "images", "cache", "layers", "logs", "state", and for the rest "files" or "uncounted".
+    """Of a disk: "volume", "images", "cache", "layers", "logs", "state", "pool", and for the rest "files",
+    "snapshots" or "uncounted".
     Of memory: "service", "container", and for the rest "processes".
     """
     name: _builtins.str
@@ -2031,6 +2036,7 @@ class Task(_message.Message):
     AWAITS_PROXY_FIELD_NUMBER: _builtins.int
     IS_PROVISIONAL_FIELD_NUMBER: _builtins.int
     FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
+    BTRFS_VOLUMES_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
@@ -2111,6 +2117,10 @@ class Task(_message.Message):
         """
 
     @_builtins.property
+    def btrfs_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that its node must create as subvolumes, if it does not have them. Set only in assignments."""
+
+    @_builtins.property
     def move(self) -> Global___TaskMove: ...
     @_builtins.property
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
@@ -2152,6 +2162,7 @@ class Task(_message.Message):
         awaits_proxy: _builtins.bool = ...,
         is_provisional: _builtins.bool = ...,
         finishes_requests: _builtins.bool = ...,
+        btrfs_volumes: _abc.Iterable[_builtins.str] | None = ...,
         stop_first_reason: _builtins.str = ...,
         owner_name: _builtins.str = ...,
         move: Global___TaskMove | None = ...,
@@ -2163,7 +2174,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015
@@ -2779,6 +2790,10 @@ class VolumeCopy(_message.Message):
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
     LEFT_BY_FIELD_NUMBER: _builtins.int
+    IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
+    IS_LEASED_FIELD_NUMBER: _builtins.int
+    CONVERSION_FAILURE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -2792,6 +2807,10 @@ class VolumeCopy(_message.Message):
     """The node's LocalVolume.superseded_below, if that contradicts a current copy's record after a restore of the managers."""
     node_name: _builtins.str
     """Only for a lost copy: the name that its node had."""
+    is_subvolume: _builtins.bool
+    """Its data is a btrfs subvolume in its node's pool."""
+    is_leased: _builtins.bool
+    """Its node lets its users answer only while the leader renews their lease."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2805,6 +2824,14 @@ class VolumeCopy(_message.Message):
     @_builtins.property
     def left_by(self) -> Global___VolumeDeclaration:
         """Set when a stack that mounts it is removed."""
+
+    @_builtins.property
+    def standby(self) -> Global___VolumeStandby:
+        """Only for a current or a lost copy."""
+
+    @_builtins.property
+    def conversion_failure(self) -> _backups_pb2.BackupFailure:
+        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again by itself."""
 
     def __init__(
         self,
@@ -2821,14 +2848,58 @@ class VolumeCopy(_message.Message):
         superseded_below: _builtins.int = ...,
         node_name: _builtins.str = ...,
         left_by: Global___VolumeDeclaration | None = ...,
+        is_subvolume: _builtins.bool = ...,
+        standby: Global___VolumeStandby | None = ...,
+        is_leased: _builtins.bool = ...,
+        conversion_failure: _backups_pb2.BackupFailure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "left_by", b"left_by", "meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
+
+@_typing.final
+class VolumeStandby(_message.Message):
+    """The newest snapshot of a copy that another node has received in full. See decision 108."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    TAKEN_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    IS_FINAL_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """Empty until the first snapshot has arrived."""
+    snapshot_id: _builtins.str
+    """The volumes of a group have the same one."""
+    taken_at_unix_ms: _builtins.int
+    """It has all that was written before this time, by the leader's clock."""
+    is_final: _builtins.bool
+    """It was taken after the copy's node had stopped its tasks for a shutdown, and that node has not returned."""
+    @_builtins.property
+    def failure(self) -> _backups_pb2.BackupFailure:
+        """Set from a failed attempt until the next success."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
+        taken_at_unix_ms: _builtins.int = ...,
+        failure: _backups_pb2.BackupFailure | None = ...,
+        is_final: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "is_final", b"is_final", "node_id", b"node_id", "snapshot_id", b"snapshot_id", "taken_at_unix_ms", b"taken_at_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeStandby: _TypeAlias = VolumeStandby  # noqa: Y015
 
 @_typing.final
 class VolumeDeclaration(_message.Message):
@@ -2894,6 +2965,7 @@ class VolumeHold(_message.Message):
     IS_NEW_FIELD_NUMBER: _builtins.int
     IS_IMPORT_FIELD_NUMBER: _builtins.int
     BACKUP_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_FAILOVER_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     target_node_id: _builtins.str
     """The node that gets the new data. Empty for an import to this copy's node."""
@@ -2903,6 +2975,8 @@ class VolumeHold(_message.Message):
     """The new data comes from an archive."""
     backup_time_unix_ms: _builtins.int
     """Only for a restore, which is an import too: the time of its backup."""
+    is_failover: _builtins.bool
+    """The new data comes from the standby, which is a restore too. The copy's lease is not renewed."""
     def __init__(
         self,
         *,
@@ -2911,10 +2985,11 @@ class VolumeHold(_message.Message):
         is_new: _builtins.bool = ...,
         is_import: _builtins.bool = ...,
         backup_time_unix_ms: _builtins.int = ...,
+        is_failover: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_failover", b"is_failover", "is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

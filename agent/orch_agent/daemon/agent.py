@@ -16,6 +16,7 @@ import grpc
 from orch_agent.assignments import AssignedObjects
 from orch_agent.backups.restoring import restore_volume
 from orch_agent.backups.service import BackupCalls
+from orch_agent.backups.snapshots.btrfs import BtrfsSnapshotter
 from orch_agent.backups.snapshots.freezing import TaskFreezer
 from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.containers.file_calls import FileCalls
@@ -73,6 +74,7 @@ from orch_agent.task.context import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainers
+from orch_agent.task.leases import NodeLeases
 from orch_agent.task.mounting import TaskMounter
 from orch_agent.task.networks import TaskNetworks
 from orch_agent.task.policy import TaskPolicy
@@ -81,6 +83,8 @@ from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
 from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.pool_monitor import PoolMonitor
+from orch_agent.volumes.snapshot_calls import SnapshotCalls
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits
@@ -100,7 +104,7 @@ from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
-from orch_proto.types_pb2 import TaskStatus
+from orch_proto.types_pb2 import Capacity, TaskStatus
 from orch_rpc.metrics_server import serve_metrics
 from orch_runtime import names as runtime_names
 from orch_support import loggers
@@ -167,6 +171,7 @@ class Agent:
         self._usage = UsageRecorder(
             self._runtime, self._worker.controllers, options.state_dir / "usage", self._traffic.take_counts
         )
+        self._pool_monitor = PoolMonitor(self._volumes, self._in_use.mounting_tasks)
         self._shortages = self._create_shortage_monitor()
         self._relay = self._create_relay(context)
         self._calls = self._create_call_handler()
@@ -197,6 +202,7 @@ class Agent:
             applied=self._network.applied,
             traffic=self._traffic,
             cpu=CpuMeter(self._runtime),
+            leases=self._leases,
         )
 
     def _open_stores(self) -> None:
@@ -205,7 +211,7 @@ class Agent:
         self._uploads = self._options.state_dir / "uploads"
         files.remove_tree(self._uploads)  # Left over from interrupted uploads.
         self._snapshots = Snapshots(self._options.state_dir / "snapshots")
-        self._volumes = VolumeStore(self._options.state_dir / "volumes")
+        self._volumes = VolumeStore(self._options.state_dir / "volumes", self._options.pool)
         self._containers = KeptContainers(self._options.state_dir / "containers")
         self._mount_points = MountPoints(self._options.run_dir / "mounts")
         self._in_use = InUse(self._node, lambda: self._worker, self._containers, self._mount_points)
@@ -298,7 +304,7 @@ class Agent:
     def _create_task_context(self, gateway: GatewayActivator) -> TaskContext:
         assigned = self._assigned_objects
         images = TaskImages(self._images, self._containers, assigned, self._pulls.pull, self._peers.fetch)
-        daemon_dirs = (str(self._options.state_dir), str(self._options.run_dir))
+        daemon_dirs = (str(self._options.state_dir), str(self._options.run_dir), str(self._volumes.pool.path))
         policy = TaskPolicy(self._node, self._records, self._options.deny, daemon_dirs, self._options.userns)
         storage = TaskStorage(
             node=self._node,
@@ -332,6 +338,14 @@ class Agent:
             cdi=CdiSpecifications(() if self._options.is_rootless else self._options.cdi_dirs),
             host_gateway=self._membership.host,
         )
+        self._leases = NodeLeases(
+            self._options.state_dir / "volumes" / ".leased",
+            self._options.run_dir / "leases.json",
+            self._network_link,
+            users=lambda: self._worker.controllers.values(),  # noqa: PLW0108 -- the worker is created later
+            mounts=self._in_use.mounts,
+            adopted=lambda: self._worker.wait_until_adopted(),  # noqa: PLW0108
+        )
         return TaskContext(
             node_id=self._membership.node_id,
             runtime=self._runtime,
@@ -340,17 +354,23 @@ class Agent:
             records=self._records,
             finished_jobs=FinishedJobs(self._options.state_dir / "finished-jobs"),
             report=self._report,
+            leases=self._leases,
             open_layers=self._containers.open_layers,
         )
 
     def _create_shortage_monitor(self) -> ShortageMonitor:
         state_dir = self._options.state_dir
         cgroups = memory_cgroups(self._options.cgroup_parent)
+
+        def read() -> list[Capacity]:
+            disks = read_disks(state_dir, self._options.ignored_disk)
+            for disk in disks:
+                disk.cannot_grow = disk.path == str(self._volumes.pool.path) and bool(self._volumes.pool.growth_problem)
+            return [*disks, read_memory(cgroups)]
+
         return ShortageMonitor(
             self._options.run_dir / "shortages",
-            lambda: asyncio.to_thread(
-                lambda: [*read_disks(state_dir, self._options.ignored_disk), read_memory(cgroups)]
-            ),
+            lambda: asyncio.to_thread(read),
             ConsumerFinder(state_dir, self._images, self._runtime, self._worker.controllers).find,
         )
 
@@ -358,7 +378,7 @@ class Agent:
         controllers = self._worker.controllers
         file_calls = FileCalls(self._worker, context, self._record_file_event)
         freezer = TaskFreezer(self._runtime_link.path, self._worker, context.freezes, self._in_use.mounts)
-        snapshotter = RsyncSnapshotter(self._volumes, freezer)
+        snapshotter = BtrfsSnapshotter(self._volumes, freezer, RsyncSnapshotter(self._volumes, freezer))
         return RelayServer(
             node_id=self._membership.node_id,
             logs=LogStreams(self._node, self._logs, self._assigned_objects, controllers),
@@ -373,6 +393,7 @@ class Agent:
             ),
             builds=self._builds,
             volumes=VolumeTransfers(self._volumes, self._in_use.mounting_tasks, restore_volume),
+            snapshots=SnapshotCalls(self._volumes, snapshotter.keep),
             backups=BackupCalls(snapshotter, self._images, self._image_workers, self._uploads),
             containers=ContainerCalls(self._runtime_link.path, controllers, file_calls, self._record_event),
         )
@@ -419,6 +440,7 @@ class Agent:
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
                 group.create_task(self._shortages.run(self._session.resend_description))
+                group.create_task(self._pool_monitor.run(self._session.resend_description))
                 group.create_task(self._network.run())
                 access_log = AccessLog(self._options.state_dir / "access.log", self._assigned_objects)
                 self._ingress.observers.on_access = access_log.add
@@ -446,6 +468,7 @@ class Agent:
                 group.create_task(self._logs.run(lambda: self._worker.has_adopted_tasks))
                 group.create_task(self.local_view.events.history.run())
                 group.create_task(self._worker.sweep())
+                group.create_task(self._leases.run())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
                 group.create_task(self._worker.restart_while_offline())
         finally:
@@ -479,12 +502,21 @@ class Agent:
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
         """Takes the node out of service; see `NodeShutdown.run`."""
-        return await NodeShutdown(self._worker, self._session, self._reporter, self._network, self._ingress).run(
-            reason, limit_s
+        shutdown = NodeShutdown(
+            self._worker,
+            self._session,
+            self._reporter,
+            self._network,
+            self._ingress,
+            node_id=self._membership.node_id,
+            pool=self._volumes.pool,
         )
+        return await shutdown.run(reason, limit_s)
 
     async def announce_exit(self) -> None:
         """Tells the leader that the daemon exits but the tasks keep running, so that it waits for the next daemon."""
+        if self.session_connected:
+            await self._leases.hand_back()
         await self._session.close()
 
     def kept_container_names(self) -> list[str]:
@@ -504,6 +536,14 @@ class Agent:
             except (LinkLost, LinkRefused) as error:
                 notes.append(f"{link.name}: {error}")
         return notes
+
+    async def release_pool(self) -> list[str]:
+        """Unmounts the pool file, whose volumes stay. Returns any errors."""
+        try:
+            await asyncio.to_thread(self._volumes.pool.release)
+        except OSError as error:
+            return [f"cannot unmount {self._volumes.pool.path}: {error}"]
+        return []
 
     # ---- session handler ---------------------------------------------------------------------------
 
@@ -585,6 +625,7 @@ class Agent:
             route_problem=self._ingress.problem,
             cdi=self._preparer.cdi.catalogue,
         )
+        description.btrfs_problem = self._pool_monitor.problem
         description.shortages.extend(self._shortages.shortages)
         for shortage in description.shortages:
             shortage.blocks_tasks = self._health.is_unusable(shortage.capacity.path)

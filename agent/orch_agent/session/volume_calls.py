@@ -8,7 +8,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from orch_agent.session.image_calls import unix_ms
-from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.errors import VolumeError, VolumeInUse, VolumeNotFound
+from orch_agent.volumes.store import Volume, VolumeStore
 from orch_agent.worker.in_use import InUse
 from orch_images.files import tree_bytes
 from orch_model.prune_filters import is_selected
@@ -49,7 +50,12 @@ class VolumeCalls:
         if call.sizes:
             for volume in volumes:
                 volume.size_bytes = tree_bytes(Path(volume.mountpoint))
-        return calls.VolumeListResult(volumes=volumes, removed=self._store.noted_removals())
+        with_snapshots = []
+        with suppress(OSError):  # a damaged pool must not hide the other volumes
+            with_snapshots = [name for name in self._store.pool.volumes_with_snapshots() if call.name in ("", name)]
+        return calls.VolumeListResult(
+            volumes=volumes, removed=self._store.noted_removals(), with_snapshots=with_snapshots
+        )
 
     def _create(self, call: calls.VolumeCreateCall) -> calls.LocalVolume:
         """Creates a volume, unless it exists."""
@@ -57,7 +63,8 @@ class VolumeCalls:
             raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
         if call.is_expected:  # an empty volume would hide that the data is lost
             self._store.require(call.name, None, self._node().hostname)
-        return self._local_volume(self._store.ensure(call.name, labels=call.labels))
+        as_subvolume = call.as_subvolume and not self._store.pool.problem()
+        return self._local_volume(self._store.ensure(call.name, labels=call.labels, as_subvolume=as_subvolume))
 
     def _prune(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:
         """Removes the selected volumes that nothing uses."""
@@ -101,6 +108,8 @@ class VolumeCalls:
             is_empty=self._store.is_empty(volume.name),
             superseded_below=self._store.superseded_below(volume.name),
             is_kept=self._store.is_kept(volume.name),
+            is_subvolume=volume.is_subvolume,
+            is_missing=volume.is_missing,
         )
 
 

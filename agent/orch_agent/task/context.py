@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from orch_agent.runtime import Runtime
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.freeze_gate import FreezeGate
+from orch_agent.task.leases import NodeLeases
 from orch_agent.task.open_layers import OpenLayers
 from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import TaskPreparer
@@ -28,6 +29,7 @@ class TaskContext:
     records: TaskRecords
     finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]
+    leases: NodeLeases | None = None
     open_layers: OpenLayers = field(default_factory=OpenLayers)
     freezes: FreezeGate = field(default_factory=FreezeGate)
     pods: PodLinks = field(default_factory=PodLinks)

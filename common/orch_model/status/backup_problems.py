@@ -8,10 +8,10 @@ from shlex import quote
 from typing import Final
 
 from orch_model.backups.causes import TARGET_CAUSES, Cause
-from orch_model.backups.policies import record_name, slot_patterns
 from orch_model.backups.repositories import STATE, subject_of, volume_of
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.policies import record_name, slot_patterns
 from orch_proto.backups_pb2 import BackupRecord
 from orch_support.text import first_few
 
@@ -105,11 +105,12 @@ def _about(snapshot: Snapshot, record: BackupRecord, verb: str) -> ClusterProble
         return ClusterProblem(key, Severity.WARNING, "cluster", name, "", "", command=command)
     command += f" {quote(volume)}"
     return ClusterProblem(
-        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=_stack_of(snapshot, volume)
+        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=stack_of_volume(snapshot, volume)
     )
 
 
-def _stack_of(snapshot: Snapshot, volume: str) -> str:
+def stack_of_volume(snapshot: Snapshot, volume: str) -> str:
+    """Returns the stack of a service that mounts a volume, or an empty string."""
     names = {volume, *slot_patterns(volume)}
     for service in snapshot.services.values():
         if any(record_name(mount.source) in names for mount in service.spec.task.container.mounts):

@@ -7,9 +7,11 @@ from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final, get_args
 
+from orch_model.events import FAILED_OVER
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_rollback, version_has_run
 from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
+from orch_model.status.failover_problems import failover_problems
 from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
     ClusterProblem,
@@ -27,6 +29,7 @@ from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
 from orch_model.status.shortage_problems import blocking_shortage, shortage_problems
 from orch_model.status.snapshot import Snapshot
+from orch_model.status.standby_problems import standby_problems, stranded_standby
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
@@ -88,6 +91,8 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *upgrade_problems(snapshot),
         *user_problems(snapshot),
         *backup_problems(snapshot),
+        *standby_problems(snapshot, nodes),
+        *failover_problems(snapshot, NO_LEADER),
         *nodes.values(),
         *shortages,
         *_certificates(snapshot, nodes),
@@ -100,6 +105,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_ignored_devices(snapshot),
         *_uncopied_images(snapshot),
         *_volumes(snapshot),
+        *_failovers(snapshot),
     ]
     unique = {each.key: each for each in found}.values()
     return sorted(unique, key=lambda each: (-each.severity, _KINDS.index(each.kind), each.name, each.key))
@@ -341,9 +347,32 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
 
 
-def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
+def _failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """The service is well again, but people must learn that it has lost writes."""
+    since_ms = snapshot.now_unix_ms - defaults.STATUS_FAILOVER_MS
+    for event in snapshot.events:
+        if event.action != FAILED_OVER or event.timestamp_unix_ms < since_ms:
+            continue
+        mounts = ((each, mount) for each in snapshot.services.values() for mount in each.spec.task.container.mounts)
+        user = next((each for each, mount in mounts if mount.source == event.object_name), None)
+        yield ClusterProblem(
+            f"volume/{event.object_name}/failover/{event.timestamp_unix_ms}",
+            _WARNING,
+            "volume",
+            event.object_name,
+            f"failed over {event.reason}",
+            "whatever was written after that time is not in the volume",
+            "If the old node returns, its diverged copy has those writes. This notice ends by itself.",
+            "orch volume ls",
+            since_unix_ms=event.timestamp_unix_ms,
+            stack=snapshot.stack_name(user) if user else "",
+        )
+
+
+def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:
     """`stack` is that of a service that mounts the volume, or None if there is no such service."""
     effect = "It stays listed" if stack is None else "Its users wait"
+    has_standby = stranded_standby(snapshot, copy.volume) is not None
     return ClusterProblem(
         f"volume/{copy.id}",
         _WARNING if stack is None else Severity.CRITICAL,
@@ -351,9 +380,9 @@ def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
         copy.volume,
         "is lost",
         f"its data was on {copy.node_name}, which was removed from the cluster",
-        f"{effect} until you {loss_advice(quote(copy.volume))}.",
+        f"{effect} until you {loss_advice(quote(copy.volume), has_standby=has_standby)}.",
         "orch volume ls",
-        repair=Repair(RepairKind.RESTORE_VOLUME, copy.volume),
+        repair=Repair(RepairKind.FAIL_OVER_VOLUME if has_standby else RepairKind.RESTORE_VOLUME, copy.volume),
         since_unix_ms=copy.meta.updated_at_unix_ms,
         stack=stack or "",
     )
@@ -372,14 +401,16 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         if copy.replicas:
             stack = stack_by_service.get(copy.replicas[0].service_name, stack)
         if copy.state == VOLUME_COPY_STATE_LOST:
-            yield _lost_volume(copy, stack)
+            yield _lost_volume(snapshot, copy, stack)
             continue
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"
         summary = f"was left behind on {node}"
         if copy.state == VOLUME_COPY_STATE_DIVERGED:
             summary = f"has a diverged copy on {node}"
-            cause = "that copy was replaced, for example by an import, and may have data that no other has"
+            cause = (
+                "that copy was replaced, for example by an import or a failover, and may have data that no other has"
+            )
         elif copy.volume.startswith(ORPHAN_PREFIX):
             cause = "it has the files of a container that the cluster no longer knows"
         else:
@@ -388,7 +419,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         advice = f"{save} the data if you need it. Then run `orch volume rm --node {target}`."
         if is_from_before_restore(copy.volume):
             summary = f"is kept on {node}"
-            cause = "it has the data that a restore has replaced"
+            cause = "it has the data that a restore or a failover has replaced"
         # After a restore of the managers, the copy that is left behind may have the latest data.
         elif copy.volume in snapshot.info.volumes_without_usable_copy:
             advice = (

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import io
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -26,10 +26,11 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import queries
+from orch_manager.state.btrfs_volumes import btrfs_copies, troubled_volumes
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
-from orch_manager.state.volume_copies import LOST, has_usable_copy, known_state
+from orch_manager.state.volume_copies import CURRENT, LOST, has_usable_copy, known_state
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.findings import upgrade_findings
@@ -89,6 +90,8 @@ class ClusterApi:
         self._node_id = node_id
         self._version = version
         self._peers = peers
+        #: Returns what keeps this manager, if it leads, from failing volumes over.
+        self.failover_troubles: Callable[[], Sequence[control.FailoverTrouble]] = tuple
 
     # ---- status --------------------------------------------------------------------------------------
 
@@ -241,6 +244,15 @@ class ClusterApi:
         volumes = sorted({copy.volume for copy in response.left_behind_volumes})
         response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
         response.troubled_backups.extend(troubled_records(self._store, self._clock.unix_ms())[:_TROUBLED_BACKUPS])
+        troubled = troubled_volumes(self._store, self._clock.unix_ms())
+        visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))
+        response.troubled_volumes.extend(islice(visible, _LEFT_BEHIND_VOLUMES))
+        leased = (copy.volume for copy in btrfs_copies(self._store) if copy.is_leased and copy.state == CURRENT)
+        response.leased_volumes.extend(
+            islice((name for name in leased if is_name_visible(self._store, Volume, name)), _LEFT_BEHIND_VOLUMES)
+        )
+        troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
+        response.failover_troubles.extend(islice(troubles, _LEFT_BEHIND_VOLUMES))
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")

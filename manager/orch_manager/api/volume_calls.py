@@ -12,20 +12,22 @@ from typing import Final
 
 from orch_manager.admission import validation
 from orch_manager.admission.allowance import Allowance
-from orch_manager.admission.backups import write_backup_labels
+from orch_manager.admission.volume_policies import write_policy_labels
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.api.volume_listing import complete_listing, describe, list_lost
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import policy_of, volumes_of_record
+from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.owners import owner_of_new
+from orch_manager.state.protection import has_standby, is_volume_protected, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
     OUT_OF_USE,
+    copies_of,
     copy_on,
     forget,
     has_usable_copy,
@@ -43,14 +45,15 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_model.access import privileges
-from orch_model.backups.policies import BACKUP_LABEL, slot_patterns
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
+from orch_model.volumes.policies import OFF, POLICY_LABELS, slot_patterns
+from orch_model.volumes.protection import is_on_btrfs
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
-from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
@@ -98,6 +101,7 @@ class VolumeCalls:
             if node in (copy.node_id, copy.node_name):
                 self._check_not_held(name, self._store.all(Node))
                 await self._record_removals({copy.node_id: [name]})
+                self._give_up_snapshots(name)
                 response = NodeResponse(node_id=copy.node_id, node_hostname=copy.node_name)
                 response.result.volume_remove.SetInParent()
                 return response
@@ -132,6 +136,8 @@ class VolumeCalls:
             held = {copy.volume for copy in held_copies(self._store)}
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
             call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
+            on_btrfs = self._store.find(VolumeCopy, btrfs=True)
+            call.volume_prune.keep.extend(copy.volume for copy in on_btrfs if copy.standby.snapshot_id)
         if call.HasField("volume_remove"):
             call.volume_remove.is_local = False
             call.volume_remove.team = current_call().caller.team
@@ -161,21 +167,41 @@ class VolumeCalls:
             case "volume_create":
                 created = [each for each in responses if each.result.HasField("volume_create")]
                 for response in created:
-                    await self._record_creation(call.volume_create, response.node_id)
+                    await self._record_creation(call.volume_create, response.node_id, response.result.volume_create)
                     describe(self._store, response.node_id, response.result.volume_create)
             case "volume_remove":
                 name = call.volume_remove.name
                 if not call.volume_remove.team:
                     self._accept_missing(name, responses)
-                await self._record_removals(
-                    {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
-                )
+                    self._accept_leftover(name, responses)
+                removed = {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
+                had_data = has_usable_copy(self._store, name)
+                await self._record_removals(removed)
+                # To remove just a diverged copy by its node says nothing about the standby beside it.
+                if removed and not call.volume_remove.team and (had_data or not call.volume_remove.names_copy):
+                    self._give_up_snapshots(name)
             case "volume_prune":
                 pruned = [response for response in responses if response.result.HasField("volume_prune")]
                 await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
                 # An interrupted prune may have deleted volumes without recording it.
                 check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
+
+    def _give_up_snapshots(self, name: str) -> None:
+        """Has the standby deleted, if a removal has left nothing else of a volume."""
+        snapshots = self._inventory.snapshots
+        if not copies_of(self._store, name):
+            snapshots.give_up(name, snapshots.holders(name))
+
+    def _accept_leftover(self, name: str, responses: list[NodeResponse]) -> None:
+        """Removes the snapshots of a volume that no longer exists, from a node that was down when it was removed."""
+        snapshots = self._inventory.snapshots
+        for response in responses:
+            is_leftover = response.node_id in snapshots.holders(name) and not copies_of(self._store, name)
+            if response.result.error.code == "NOT_FOUND" and is_leftover:
+                snapshots.give_up(name, [response.node_id])
+                response.result.ClearField("error")
+                response.result.volume_remove.SetInParent()
 
     def _accept_missing(self, name: str, responses: list[NodeResponse]) -> None:
         """Counts a removal as successful where only the copy's record was left."""
@@ -229,8 +255,9 @@ class VolumeCalls:
             self._check_new_data(call, copies)
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
-        if BACKUP_LABEL in call.labels:
-            await self._record_backup(call)
+        if POLICY_LABELS.keys() & call.labels.keys():
+            await self._record_policies(call)
+        call.as_subvolume = is_on_btrfs(policies_of(self._store, call.name))
         if call.options:
             await self._record_options(call, nodes)
             call.ClearField("options")
@@ -242,18 +269,26 @@ class VolumeCalls:
         states = {copy.state if copy else None for copy in copies}
         lost = lost_copies(self._store, name)
         if lost and not states.issubset(OUT_OF_USE):
-            raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", loss_advice(name))
-        has_backup = policy_of(self._store, name) is not None or call.labels.get(BACKUP_LABEL, "off") != "off"
-        if states != {CURRENT} and has_backup and has_usable_copy(self._store, name):
-            why = "a volume with a backup has one current copy, and that is on another node"
+            advice = loss_advice(name, has_standby=has_standby(self._store, lost[0]))
+            raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", advice)
+        asks_for_protection = any(call.labels.get(label, OFF) != OFF for label in ("orch.backup", "orch.standby"))
+        is_protected = asks_for_protection or is_volume_protected(self._store, name)
+        if states != {CURRENT} and is_protected and has_usable_copy(self._store, name):
+            why = "a volume with a backup or a standby has one current copy, and that is on another node"
             raise FailedPrecondition(what, why, f"move it instead: orch volume move {name} NODE")
 
-    async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
+    async def _record_creation(self, call: VolumeCreateCall, node_id: str, created: LocalVolume) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
         # The label must not take a team's volume out of the quota.
         is_exempt = ANONYMOUS_LABEL in call.labels and not current_call().caller.team
         if not has_options and not is_exempt:
-            write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
+            write = partial(
+                record_created,
+                volume=call.name,
+                node_id=node_id,
+                holds_data=call.holds_data,
+                is_subvolume=created.is_subvolume,
+            )
             copy = copy_on(self._store, call.name, node_id) or VolumeCopy()
             if call.holds_data and copy.state in OUT_OF_USE and lost_copies(self._store, call.name):
                 write = partial(record_restored, volume=call.name, node_id=node_id)
@@ -270,13 +305,14 @@ class VolumeCalls:
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 
-    async def _record_backup(self, call: VolumeCreateCall) -> None:
+    async def _record_policies(self, call: VolumeCreateCall) -> None:
+        names = sorted(POLICY_LABELS.keys() & call.labels.keys())
         what = f"cannot create volume {call.name}"
         if call.options or ANONYMOUS_LABEL in call.labels or not VOLUME_NAME.match(call.name):
-            raise InvalidArgument(what, f"the label {BACKUP_LABEL} needs a volume with a valid name and no options")
+            raise InvalidArgument(what, f"the label {names[0]} needs a volume with a valid name and no options")
         # A node never changes the labels of a volume, so it would go on showing the first value.
-        labels = {call.name: call.labels.pop(BACKUP_LABEL)}
-        write = partial(write_backup_labels, labels=labels, ids=self._ids, what=what)
+        labels = {call.name: {label: call.labels.pop(label) for label in names}}
+        write = partial(write_policy_labels, labels=labels, ids=self._ids, what=what)
         with translate_errors(what):
             await self._store.update(write, reason="create volume")
 

@@ -15,6 +15,7 @@ from typing import Final
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
+from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.state import volume_copies
 from orch_manager.state.volume_copies import CURRENT, OUT_OF_USE, REPLACED, UNUSED, known_state
 from orch_manager.store.store import Store
@@ -39,8 +40,9 @@ _SETTLE_S: Final = 60.0
 class VolumeInventory:
     """Keeps the record of copies and the nodes in step."""
 
-    def __init__(self, registry: SessionRegistry, calls: NodeCallClient) -> None:
+    def __init__(self, registry: SessionRegistry, calls: NodeCallClient, snapshots: SnapshotCleaner) -> None:
         self._registry = registry
+        self.snapshots = snapshots
         self._calls = calls
         self._store: Store = registry.store
 
@@ -102,6 +104,7 @@ class VolumeInventory:
             if not result.HasField("volume_list"):
                 return
             listed = result.volume_list
+            self.snapshots.note_listed(node_id, listed.with_snapshots)
             await self._update_notes(node_id, listed)
             changes = _differences(before, listed, names, is_pruned)
             writes = [
@@ -114,6 +117,11 @@ class VolumeInventory:
                 copy = before.get(name)
                 if copy and known_state(copy) == CURRENT and copy.generation < below:
                     writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
+            # A node may have swapped in new data for a leader that was replaced before it could record that.
+            for volume in listed.volumes:
+                copy = before.get(volume.name)
+                if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("hold"):
+                    writes.append(partial(volume_copies.record_form, stored=copy, is_subvolume=volume.is_subvolume))
             for write in writes:
                 with translate_errors("cannot record the volumes of a node"):
                     await self._store.update(write, reason="volume inventory")

@@ -17,7 +17,7 @@ from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
 from orch_model.backups.times import backup_time
 from orch_model.bounds.kinds import as_duration
-from orch_model.events import event_labels, failure_text
+from orch_model.events import FAILED_OVER, event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services import effects, rebalance_moves
@@ -44,6 +44,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
     VolumeCopy,
+    VolumeStandby,
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers
@@ -241,14 +242,34 @@ class EventDeriver:
         if must_keep(new.state) and new.state != old.state:
             action = "diverged" if new.state == DIVERGED else "left behind"
             yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")
+        yield from self._standby_facts(old.standby, new.standby)
+
+    def _standby_facts(self, old: VolumeStandby, new: VolumeStandby) -> Iterator[_Fact]:
+        """Yields what has changed. That a further snapshot has arrived is not an event."""
+        node = self._node_name(new.node_id)
+        if new.node_id and not old.node_id:
+            yield _Fact(SUCCESS, "standby ready", f"on {node}")
+        elif new.node_id and new.node_id != old.node_id:
+            yield _Fact(CHANGE, "standby replaced", f"now on {node}, instead of {self._node_name(old.node_id)}")
+        elif new.node_id and old.HasField("failure") and not new.HasField("failure"):
+            yield _Fact(SUCCESS, "standby recovered", f"on {node}")
+        if new.HasField("failure") and not old.HasField("failure"):
+            yield _Fact(FAILURE, "standby failing", new.failure.why)
 
     def _transfer_fact(self, held: VolumeCopy) -> _Fact:
         hold = held.hold
         target = self._node_name(hold.target_node_id or held.node_id)
+        if hold.is_failover:
+            source = held.node_name or self._node_name(held.node_id)
+            moment = backup_time(hold.backup_time_unix_ms)
+            return _Fact(WARNING, FAILED_OVER, f"from {source} to {target}, with the data as of {moment}")
         if hold.backup_time_unix_ms:
             return _Fact(CHANGE, "restored", f"on {target}, as of {backup_time(hold.backup_time_unix_ms)}")
         if hold.is_import:
             return _Fact(CHANGE, "imported", f"to {target}")
+        if not hold.target_node_id:
+            form = "a plain directory" if held.is_subvolume else "btrfs"
+            return _Fact(CHANGE, "converted", f"to {form} on {target}")
         return _Fact(CHANGE, "moved", f"from {self._node_name(held.node_id)} to {target}")
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:

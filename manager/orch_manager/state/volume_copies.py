@@ -237,6 +237,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
                 continue
             if copy.state == UNUSED:
                 copy.is_shared = not is_replica(task)
+                copy.is_subvolume = volume in task.status.subvolumes
             copy.state = CURRENT
             if is_replica(task) and task.slot not in _slots(copy, task.service_name):
                 _add_replica(transaction, copy, task, edits)
@@ -271,13 +272,17 @@ def _remove_replica(copy: VolumeCopy, task: Task) -> None:
             copy.replicas.remove(entry)
 
 
-def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
+def record_created(
+    transaction: Transaction, volume: str, node_id: str, *, holds_data: bool, is_subvolume: bool = False
+) -> None:
     """Records a copy that a user has created on a node.
 
     With `holds_data`, the copy becomes current, unless it was replaced by an existing one, or the volume is lost.
     """
     copy = _editable(transaction, volume, node_id)
     state = known_state(copy)
+    if state == UNUSED:
+        copy.is_subvolume = is_subvolume
     has_successor = state in REPLACED and has_usable_copy(transaction, volume)
     if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
@@ -293,6 +298,7 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     held = (other for other in copies_of(transaction, found.name) if other.HasField("hold"))
     if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
         return
+    copy.is_subvolume = found.is_subvolume
     successors = _successors(transaction, found.name)
     if found.superseded_below:
         copy.state = diverged_state(cluster_of(transaction))
@@ -314,6 +320,15 @@ def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) ->
         transaction.update(copy)
 
 
+def record_form(transaction: Transaction, stored: VolumeCopy, *, is_subvolume: bool) -> None:
+    """Records whether a copy is on btrfs, unless the record has changed. That ends the failure of a conversion."""
+    if transaction.get(VolumeCopy, stored.id) == stored:
+        copy = copy_of(stored)
+        copy.is_subvolume = is_subvolume
+        copy.ClearField("conversion_failure")
+        _save(transaction, copy)
+
+
 def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
     """Drops the records of copies that a node no longer has."""
     for volume in volumes:
@@ -327,8 +342,14 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
         copy = copy_of(stored)
         copy.id, copy.node_id = _copy_id(copy.volume, new_node_id), new_node_id
         copy.ClearField("hold")
+        copy.is_leased = False  # until the new node has reported its fences
         transaction.delete(VolumeCopy, stored.id)
         transaction.create(copy)
+    for stored in transaction.find(VolumeCopy, btrfs=True):
+        if stored.standby.node_id == old_node_id:
+            copy = copy_of(stored)
+            copy.standby.node_id = new_node_id
+            transaction.update(copy)
 
 
 def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
@@ -403,7 +424,13 @@ def release(transaction: Transaction, volume: str, node_id: str, operation_id: s
 
 
 def record_restored(
-    transaction: Transaction, volume: str, node_id: str, *, replaces: Iterable[str] = (), is_contained: bool = False
+    transaction: Transaction,
+    volume: str,
+    node_id: str,
+    *,
+    replaces: Iterable[str] = (),
+    is_contained: bool = False,
+    is_subvolume: bool | None = None,
 ) -> None:
     """Makes a node's copy current after it was filled from elsewhere, and ends the holds on the copies involved.
 
@@ -415,6 +442,7 @@ def record_restored(
         node_id: the node that has the new data. Replicas that its copy already had stay with it.
         replaces: the nodes whose copies go out of use. The new copy inherits their replicas.
         is_contained: the new copy has all their data, so they are superseded. Otherwise they have diverged.
+        is_subvolume: the form of the new data. None keeps the one on record.
     """
     new = _editable(transaction, volume, node_id)
     stored = (copy_on(transaction, volume, other) for other in replaces if other != node_id)
@@ -423,13 +451,18 @@ def record_restored(
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
     new.generation = max(new.generation + 1, new.superseded_below)
+    if is_subvolume is not None:
+        new.is_subvolume = is_subvolume
     new.ClearField("hold")
+    new.ClearField("standby")
+    new.ClearField("conversion_failure")
     for old in replaced:
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
         old.state = SUPERSEDED if is_contained else DIVERGED
         old.ClearField("replicas")
         old.ClearField("hold")
+        old.ClearField("standby")
         _save(transaction, old)
     _end_loss(transaction, new)
     _save(transaction, new)

@@ -91,6 +91,13 @@ SHUTDOWN_LEADER_WAIT_MS: Final = _group.add(
     "limit",
     "allows for an election; then the node proceeds without a leader",
 )
+SHUTDOWN_SNAPSHOTS_MS: Final = _group.add(
+    "time that a stopping node waits for its last snapshots",
+    120_000,
+    "ms",
+    "limit",
+    "they have the writes of one period; a shutdown must end even if they do not arrive",
+)
 SYSTEMD_CALL_MS: Final = _group.add("wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
 ALONE_AFTER_MS: Final = _group.add(
     "time disconnected before an agent restarts tasks itself",
@@ -348,4 +355,35 @@ BACKUP_COMMANDS: Final = _group.add(
 )
 BACKUP_KEY_LENGTH: Final = _group.add(
     "characters that your own recovery key needs", 16, "count", "limit", "it protects the key of the root CA"
+)
+
+_group = SettingGroup("Standbys")
+STANDBY_RETRY_MS: Final = _group.add(
+    "first retry of a failed snapshot", 10_000, "ms", "default", "it doubles, up to the volume's period"
+)
+STANDBY_REPLACE_MS: Final = _group.add(
+    "failures after which a standby is replaced", 300_000, "ms", "default", "a reboot must not cost a full copy"
+)
+STANDBY_SENDS_PER_NODE: Final = _group.add(
+    "snapshots that a node sends at once", 2, "count", "limit", "and as many first copies; it receives twice as many"
+)
+STANDBY_SENDS: Final = _group.add(
+    "snapshots that the leader relays at once", 8, "count", "limit", "and as many first copies, which take longer"
+)
+SNAPSHOT_DELETION_MS: Final = _group.add(
+    "deletion of a volume's old snapshots on a node", 30_000, "ms", "limit", "the next snapshot waits for it"
+)
+
+_group = SettingGroup("Automatic failover")
+LEASE_MS: Final = _group.add("lease of a volume", 60_000, "ms", "default", "outlasts an election and a slow reconnect")
+LEASE_MARGIN_MS: Final = _group.add(
+    "wait after a lease has ended", 15_000, "ms", "default", "covers unequal clocks, and packets on their way"
+)
+LEASE_RENEWALS: Final = _group.add("renewals during one lease", 12, "count", "default", "whatever the heartbeat is")
+LEASE_PAUSE_WAIT_MS: Final = _group.add(
+    "wait for fences to be lifted", 10_000, "ms", "limit", "before orchd restarts or the managers migrate"
+)
+FAILOVER_MANAGERS: Final = _group.add("managers that failover needs", 3, "count", "limit", "fewer cannot lose one")
+FAILOVER_LOSS_ALLOWANCE_MS: Final = _group.add(
+    "least difference of max_loss and standby", 120_000, "ms", "limit", "the lease, an election and a transfer"
 )

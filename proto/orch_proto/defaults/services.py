@@ -33,11 +33,32 @@ VOLUME_TRANSFERS: Final = _group.add(
 VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
     "silence of a node that copies a volume", 900_000, "ms", "limit", "a slow disk syncs its whole cache at the end"
 )
+STANDBY_MIN_PERIOD_MS: Final = _group.add(
+    "shortest x-orch.standby", 60_000, "ms", "limit", "each snapshot freezes the volume's users for a moment"
+)
+CONVERSION_RETRY_MS: Final = _group.add(
+    "longest wait before a volume's conversion is retried", 300_000, "ms", "limit", "each attempt measures the volume"
+)
 BACKUP_MAX_PAUSE_MS: Final = _group.add(
     "x-orch.backup.max_pause", 30_000, "ms", "default", "a busy database of 1.1 GB needed 6 s"
 )
 SNAPSHOT_TURN_MS: Final = _group.add(
     "wait of a snapshot for a task's start, stop or copy", 120_000, "ms", "limit", "the backup is tried again later"
+)
+SNAPSHOT_MAX_PAUSE_MS: Final = _group.add(
+    "pause of a volume's tasks for a standby", 5_000, "ms", "limit", "four busy writers needed at most 1.3 s"
+)
+POOL_HEADROOM_BYTES: Final = _group.add(
+    "free space of a pool file", 2048 * MIB, "bytes", "default", "it grows before a writer at full speed fills that"
+)
+POOL_FREE_PERCENT: Final = _group.add(
+    "free share of a large pool file", 25, "%", "default", "btrfs needs room to rewrite what snapshots hold"
+)
+POOL_NEW_SNAPSHOT_MS: Final = _group.add(
+    "age at which a full pool drops a snapshot", 30_000, "ms", "limit", "it can still be sent to a standby"
+)
+POOL_HOST_RESERVE_BYTES: Final = _group.add(
+    "space that a pool file leaves its host", 2048 * MIB, "bytes", "limit", "or 5 per cent of a small disk"
 )
 REMOVED_CONTAINERS: Final = _group.add(
     "removed containers on record for a node", 100, "count", "limit", "each removal rewrites the record"
@@ -262,6 +283,9 @@ STATUS_STARTING_MS: Final = _group.add(
     "wait for a replica to start", 300_000, "ms", "default", "a longer one needs attention; most pulls are shorter"
 )
 STATUS_RECENT_MS: Final = _group.add("period in which memory kills count", 3_600_000, "ms", "default", "an hour")
+STATUS_FAILOVER_MS: Final = _group.add(
+    "time that a failover stays in the status", 600_000, "ms", "default", "long enough for its notification"
+)
 STATUS_EVENTS: Final = _group.add("warnings and failures that are examined", 1000, "count", "limit", "the newest")
 STATUS_MEMORY_KILLS: Final = _group.add(
     "memory kills that need attention", 3, "count", "default", "even if all replicas run again"

@@ -178,12 +178,13 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
         directories.append(sys.prefix)
         if site.ENABLE_USER_SITE:
             directories.append(site.getusersitepackages())
-    parts = []
+    parts: list[str] = []
     for directory in map(os.path.realpath, directories):
         # The subdirectory `binds` is set aside for the data of bind mounts.
         if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds"):
             inner = max(path, directory, key=len)
-            parts.append(inner)
+            if not any(is_below(inner, part) for part in parts):  # as the pool usually is
+                parts.append(inner)
     return parts
 
 

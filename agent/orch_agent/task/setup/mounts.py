@@ -10,8 +10,9 @@ from pathlib import Path
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.binds import BindSource, bind_mount
 from orch_agent.task.setup.files import BindFile
+from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeError, VolumeStore
+from orch_agent.volumes.store import VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
@@ -207,6 +208,7 @@ def _volume(
             image_path=target,
             nocopy=mount.volume.no_copy or point is not None,  # `mount_volumes` fills a volume with a mount point
             durable=is_kept,
+            as_subvolume=name in task.btrfs_volumes,
         )
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error

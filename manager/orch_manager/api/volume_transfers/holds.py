@@ -7,14 +7,16 @@ restart policy, attempt or service version is involved, and nothing has to remem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from orch_manager.api.volume_transfers.planning import Plan, check_replaceable, check_users, rejected_users, users
+from orch_manager.backups import schedule
 from orch_manager.clock import IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state import job_starts, task_states, volume_copies
+from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
@@ -28,10 +30,12 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.repositories import repository_of
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.revisions import has_fallback, waits_for_data
 from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
+from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError
@@ -107,6 +111,7 @@ class Holds:
                 hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
                 hold.is_import = plan.is_import
                 hold.backup_time_unix_ms = plan.backup_time_unix_ms
+                hold.is_failover = bool(plan.snapshot_id)
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
             live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))
@@ -167,16 +172,20 @@ class Holds:
                 is_in_use = copy.state == CURRENT and copy.replicas
                 if not is_in_use:
                     edited = transaction.edit(VolumeCopy, copy.id)
-                    edited.state = DIVERGED if copy.state == CURRENT else SUPERSEDED  # it may keep its own data
+                    has_own_data = copy.state == CURRENT or (volume in plan.kept and copy.state != SUPERSEDED)
+                    edited.state = DIVERGED if has_own_data else SUPERSEDED
                     edited.ClearField("replicas")
                     transaction.update(edited)
 
         await self._write(plan, write)
 
-    async def switch(self, plan: Plan, operation_id: str, *, is_source_empty: bool = False) -> None:
+    async def switch(
+        self, plan: Plan, operation_id: str, *, is_source_empty: bool = False, forms: Mapping[str, bool] = {}
+    ) -> None:
         """Makes the target's copies current and ends the holds, in one write.
 
         An import leaves the source's copy diverged, unless it is known to be empty.
+        `forms` tells for each volume whether the new data is a subvolume.
 
         Raises:
             OrchError: the hold has been lost, or the outcome is unknown.
@@ -186,12 +195,19 @@ class Holds:
         def write(transaction: Transaction) -> None:
             _require_hold(transaction, plan, operation_id)
             volume_copies.forget(transaction, plan.source, plan.absent)
-            for name in plan.kept:
+            for name in filter(None, plan.kept.values()):
                 volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, superseded_below=1))
             for volume in plan.volumes:
                 volume_copies.record_restored(
-                    transaction, volume, plan.target, replaces=[plan.source], is_contained=is_contained
+                    transaction,
+                    volume,
+                    plan.target,
+                    replaces=[plan.source],
+                    is_contained=is_contained,
+                    is_subvolume=forms.get(volume),
                 )
+            for volume in plan.subvolumes:
+                _record_subvolume(transaction, plan, volume)
 
         await self._write(plan, write)
 
@@ -200,9 +216,25 @@ class Holds:
             await self._store.update(write, reason="transfer volume")
 
 
+def _record_subvolume(transaction: Transaction, plan: Plan, volume: str) -> None:
+    """Completes the record of a new copy that comes from a snapshot."""
+    copy = copy_of(copy_on(transaction, volume, plan.target) or VolumeCopy())
+    if plan.last_snapshot and policies_of(transaction, volume).standby_ms:
+        copy.standby.CopyFrom(plan.last_snapshot)
+        copy.standby.node_id = plan.source
+    transaction.update(copy)
+    # After a failover, the last backup may have writes that the volume has lost. It must not stay the latest.
+    if plan.snapshot_id and (stored := transaction.get(BackupRecord, repository_of(volume))):
+        transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
+
+
 def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
     """Returns whether another node has got the data since a plan was made, for example during an upload."""
     states = {copy.node_id: copy.state for copy in volume_copies.copies_of(transaction, volume)}
+    if plan.snapshot_id:
+        standby = (copy_on(transaction, volume, plan.source) or VolumeCopy()).standby
+        if (standby.node_id, standby.snapshot_id) != (plan.target, plan.snapshot_id):
+            return True
     if plan.source != plan.target:
         has_ended_loss = plan.is_import and plan.source not in states and CURRENT in states.values()
         return has_ended_loss or states.get(plan.source) in REPLACED

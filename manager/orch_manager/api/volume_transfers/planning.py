@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.data_safety.copies import users_of_copies
@@ -14,6 +14,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import member_examples
+from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     copy_on,
@@ -32,14 +33,18 @@ from orch_model.services.releases import serving_specs
 from orch_model.services.revisions import waits_for_data
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
-from orch_model.volumes.copies import keep_refusal, must_keep
+from orch_model.volumes.copies import keep_refusal, must_keep, name_before_restore
 from orch_model.volumes.drivers import file_system_of
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeTransfer
-from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeStandby
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
 from orch_support.text import first_few
+
+#: No team can have this name, so the names that start with it are the administrators'.
+_NO_TEAM: Final = "service"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +59,16 @@ class Plan:
     target: str
     force: bool
     is_import: bool = False
-    #: Only for a restore: the time of its backup.
+    #: Only for a restore or a failover: the time of its data.
     backup_time_unix_ms: int = 0
-    #: The new volumes in which the target keeps the data that a restore replaces.
-    kept: tuple[str, ...] = ()
+    #: Only for a failover: the standby's snapshot, which replaces the copies.
+    snapshot_id: str = ""
+    #: The volumes that the target makes from a snapshot.
+    subvolumes: tuple[str, ...] = ()
+    #: Only for a move of subvolumes: that snapshot. The source has it too, so it becomes their standby.
+    last_snapshot: VolumeStandby | None = None
+    #: For each volume whose data on the target is kept, the new volume that gets it. Empty if it has no files.
+    kept: Mapping[str, str] = field(default_factory=dict)
     #: The volumes of a restored group that the source does not have. Their records there only carry the hold.
     absent: tuple[str, ...] = ()
 
@@ -194,6 +205,13 @@ def movable_volumes(reader: StoreReader, node_id: str) -> list[str]:
     return sorted(name for name in current if not stays(name) and not has_file_system(reader, name))
 
 
+def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
+    """Returns a name for the data that a restore replaces. It has the volume's owner, which its name may not show."""
+    owner = owner_by_name(reader, Volume, volume)
+    name = name_before_restore(volume, now_ms)
+    return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
+
+
 def check_users(reader: StoreReader, plan: Plan) -> None:
     """Checks that the tasks that use the copies may be stopped.
 
@@ -216,7 +234,8 @@ def check_replaceable(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: one must be kept, even with --force.
     """
     for volume in plan.volumes:
-        require_deletable(reader, plan.what, volume, plan.target)
+        if volume not in plan.kept:
+            require_deletable(reader, plan.what, volume, plan.target)
 
 
 def check_quota(reader: StoreReader, plan: Plan) -> None:
@@ -226,7 +245,8 @@ def check_quota(reader: StoreReader, plan: Plan) -> None:
         PolicyRefusal: they do not.
     """
     for volume in plan.volumes:
-        if copy_on(reader, volume, plan.target) is None:
+        # A full quota must not keep a database down. The failover adds one copy, and the next needs another outage.
+        if copy_on(reader, volume, plan.target) is None and not plan.snapshot_id:
             require_room(reader, volume, plan.what)
 
 
@@ -264,12 +284,18 @@ def _with_stable_placement(reader: StoreReader, tasks: Iterable[Task]) -> list[T
 
 
 def suitable_targets(
-    reader: StoreReader, what: str, volumes: Collection[str], source: str, avoided: Collection[str] = ()
+    reader: StoreReader,
+    what: str,
+    volumes: Collection[str],
+    source: str,
+    avoided: Collection[str] = (),
+    *,
+    for_standby: bool = False,
 ) -> list[str]:
-    """Returns the nodes that could take a node's copies and their users, the least busy first.
+    """Returns the nodes that could take a node's copies and their users, that of their standby or the least busy first.
 
     Without a source, the users are the services that mount the volumes. `avoided` has the IDs of nodes that are
-    about to be drained.
+    about to be drained. A node is suitable `for_standby` even if it has a copy that must be kept.
 
     Raises:
         FailedPrecondition: there is none.
@@ -278,19 +304,23 @@ def suitable_targets(
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
+    needs_pool = any(is_on_btrfs(policies_of(reader, volume)) for volume in volumes)
     found = []
     for_stable = []
     obstacles = []
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
         name = info.node.description.hostname
         copies = [copy_on(reader, each, info.node.id) for each in volumes]
+        kept = next((copy for copy in copies if copy and must_keep(copy.state)), None)
         reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
         if reason:
             obstacles.append(_Rejection(2, f"{name} is {reason}", "add or activate a node"))
         elif any(copy and copy.state == CURRENT for copy in copies):
             obstacles.append(_Rejection(1, f"{name} has a copy of its own", "add a node"))
-        elif kept := next((copy for copy in copies if copy and must_keep(copy.state)), None):
+        elif kept and not for_standby:
             obstacles.append(_Rejection(0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
+        elif needs_pool and (problem := pool_problem(info.node)):
+            obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))
         elif obstacle := _obstacle(tasks, info):
             if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
                 for_stable.append((info.total, name, info.node.id))
@@ -308,7 +338,8 @@ def suitable_targets(
         raise FailedPrecondition(
             what, f"no node can take it: {why}", obstacles[0].advice if obstacles else "add a node"
         )
-    return [node_id for *_, node_id in sorted(found)]
+    standbys = {(copy_on(reader, volume, source) or VolumeCopy()).standby.node_id for volume in volumes}
+    return sorted((node_id for *_, node_id in sorted(found)), key=lambda node_id: node_id not in standbys)
 
 
 def check_default_target(reader: StoreReader, plan: Plan) -> None:

@@ -8,15 +8,19 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from orch_manager.api.volume_transfers.archives import Export, Import
+from orch_manager.api.volume_transfers.conversions import Conversion, Conversions, is_conversion
+from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun, fail_over
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
-from orch_manager.api.volume_transfers.streams import TransferStreams
+from orch_manager.api.volume_transfers.shutdowns import hand_over_volumes
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.standbys.locks import SnapshotLocks
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput
@@ -32,11 +36,12 @@ _KINDS: Final[Mapping[int, type[Transfer]]] = {
     VolumeTransfer.KIND_MOVE: Move,
     VolumeTransfer.KIND_EVACUATE: Move,
     VolumeTransfer.KIND_RESTORE: Restore,
+    VolumeTransfer.KIND_FAILOVER: Failover,
 }
 
 
 class VolumeTransferApi:
-    """Serves exports, imports, moves and restores on the leader.
+    """Serves exports, imports, moves, restores and failovers on the leader.
 
     Args:
         registry: the agents' sessions, and through them the store.
@@ -51,7 +56,9 @@ class VolumeTransferApi:
         self.registry = registry
         self.broker = broker
         self.holds = Holds(registry.store, registry.ids)
-        self._parts = LeaderParts(registry, broker, node_calls, self.holds, node_id)
+        self.snapshot_locks = SnapshotLocks()
+        self._parts = LeaderParts(registry, broker, node_calls, self.holds, self.snapshot_locks, node_id)
+        self.conversions = Conversions(self._parts)
 
     def transfer(self, streams: TransferStreams, request: VolumeTransfer) -> Transfer:
         """Returns the transfer that a request describes.
@@ -61,13 +68,24 @@ class VolumeTransferApi:
         """
         if request.kind not in _KINDS:
             raise InvalidArgument("cannot transfer a volume", "this kind of transfer is unknown")
+        if is_conversion(self.registry.store, request):
+            return Conversion(self._parts, streams, request)
         return _KINDS[request.kind](self._parts, streams, request)
 
+    async def fail_over(self, volume: str, snapshot_id: str) -> None:
+        """Switches a volume's group to a snapshot on its standby, without a client. Raises OrchError."""
+        await fail_over(self._parts, volume, snapshot_id=snapshot_id)
+
     async def plan_restore(self, request: VolumeTransfer) -> RestorePlan:
-        """Returns what a restore would do, and raises its errors."""
-        if request.kind != request.KIND_RESTORE:
-            raise InvalidArgument("cannot plan the transfer", "only a restore has a plan")
-        return await RestoreDryRun(self._parts, TransferStreams(self.registry, self.broker), request).plan()
+        """Returns what a restore or a failover would do, and raises its errors."""
+        if request.kind not in (request.KIND_RESTORE, request.KIND_FAILOVER):
+            raise InvalidArgument("cannot plan the transfer", "only a restore and a failover have a plan")
+        dry_run = RestoreDryRun if request.kind == request.KIND_RESTORE else FailoverDryRun
+        return await dry_run(self._parts, TransferStreams(self.registry, self.broker), request).plan()
+
+    async def hand_over(self, node_id: str) -> list[str]:
+        """See `hand_over_volumes`."""
+        return await hand_over_volumes(self._parts, node_id)
 
     async def serve(self, context: Any) -> AsyncGenerator[RelayOutput]:
         """Runs the transfer that the first message describes."""

@@ -19,13 +19,15 @@ from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.streams import NodeEnd, TransferStreams
 from orch_manager.authorization.lookup import resolve
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
+from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.state import task_states
+from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.volume_copies import (
     UNUSED,
     copies_of,
@@ -41,12 +43,13 @@ from orch_model.services.restart import stop_wait_ms
 from orch_model.services.revisions import is_waiting
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import RelayCall, RelayOutput, TransferredVolume
-from orch_proto.objects_pb2 import Node, Service, Task
-from orch_rpc.audit_wording import transfer_name
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
+from orch_rpc.audit_wording import transfer_verb
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import (
     FailedPrecondition,
@@ -73,6 +76,7 @@ class LeaderParts:
     broker: RelayBroker
     node_calls: NodeCallClient
     holds: Holds
+    snapshot_locks: SnapshotLocks
     node_id: str
 
 
@@ -86,9 +90,11 @@ class Transfer(ABC):
         self._streams = streams
         self._request = request
         self._kind = request.KIND_MOVE if request.kind == request.KIND_EVACUATE else request.kind
-        self._verb = transfer_name(VolumeTransfer(kind=self._kind))
+        self._verb = transfer_verb(VolumeTransfer(kind=self._kind))
         self._what = f"cannot {self._verb} volume {request.name}"
         self._name = partial(node_name, self._store)
+        #: Whether the latest write of each volume is that of a subvolume.
+        self._forms: dict[str, bool] = {}
 
     async def run(self, context: Any) -> None:
         """Checks the request and carries it out. `context` is the client's call."""
@@ -149,7 +155,8 @@ class Transfer(ABC):
             return holders[0]
         lost = lost_copies(self._store, self._request.name)
         if lost and not holders:
-            raise FailedPrecondition(self._what, f"it was lost with {lost[0].node_name}", loss_advice(lost[0].volume))
+            advice = loss_advice(lost[0].volume, has_standby=has_standby(self._store, lost[0]))
+            raise FailedPrecondition(self._what, f"it was lost with {lost[0].node_name}", advice)
         others = [copy.node_id for copy in copies_of(self._store, self._request.name)]
         if not holders and not others:
             raise NotFound(self._what, "no node has it", "`orch volume ls` lists the volumes")
@@ -168,7 +175,8 @@ class Transfer(ABC):
         await self._read(planning.check_replaceable, plan)
         await self._read(planning.check_users, plan)
         await self._read(planning.check_quota, plan)
-        await self._read(planning.check_target, plan)
+        if not plan.snapshot_id:  # a failover has no other node to choose
+            await self._read(planning.check_target, plan)
 
     async def _check_companions(self, plan: Plan) -> None:
         """Checks that new data on another node does not separate running tasks from their other volumes."""
@@ -190,7 +198,9 @@ class Transfer(ABC):
         """Prepares the first target that answers and has room. If there is none, raises the error of the first."""
         errors = []
         # A node that has just lost its session still counts as ready.
-        for plan in sorted(plans, key=lambda each: self._leader.broker.is_awaited(each.target)):
+        for plan in sorted(
+            plans, key=lambda each: (self._leader.broker.is_awaited(each.target), self._lacks_btrfs(each))
+        ):
             try:
                 async with AsyncExitStack() as attempt:
                     await self._check(plan)
@@ -201,20 +211,35 @@ class Transfer(ABC):
                 errors.append(error)
         raise errors[0]
 
+    def _lacks_btrfs(self, plan: Plan) -> bool:
+        is_wanted = any(is_on_btrfs(policies_of(self._store, name)) for name in plan.volumes)
+        return is_wanted and bool(pool_problem(self._store.get(Node, plan.target) or Node()))
+
     async def _open_writer(self, stack: AsyncExitStack, plan: Plan, call: calls.VolumeWriteCall) -> NodeEnd:
         node = self._name(plan.target)
+        if not call.snapshot_id:
+            # A restore must not fail because the node lacks a pool. The leader converts the copy once it has one.
+            has_pool = not pool_problem(self._store.get(Node, plan.target) or Node())
+            call.as_subvolume = has_pool and is_on_btrfs(policies_of(self._store, call.name))
         async with AsyncExitStack() as attempt:
             opening = self._streams.open(plan.what, plan.target, RelayCall(volume_write=call))
             writer, present = await attempt.enter_async_context(opening)
-            require_deletable(
-                self._store, plan.what, call.name, plan.target, await self._listed(call.name, plan.target)
-            )
-            if not present.is_empty and not call.replace:
-                raise FailedPrecondition(plan.what, f"the copy of {call.name} on {node} is not empty", FORCE_ADVICE)
+            listed = await self._listed(call.name, plan.target)
+            self._require_replaceable(plan, call, listed, is_empty=present.is_empty)
             stack.push_async_exit(attempt.pop_all())
-        if not present.is_empty and not plan.force:
+        self._forms[call.name] = call.as_subvolume or bool(call.snapshot_id)
+        if not present.is_empty and not plan.force and not call.keep_as:
             self._streams.say(f"The superseded copy of {call.name} on {node} is replaced once the new one is verified.")
         return writer
+
+    def _require_replaceable(
+        self, plan: Plan, call: calls.VolumeWriteCall, listed: Sequence[calls.LocalVolume], *, is_empty: bool
+    ) -> None:
+        if call.name not in plan.kept:
+            require_deletable(self._store, plan.what, call.name, plan.target, listed)
+        if not is_empty and not call.replace:
+            why = f"the copy of {call.name} on {self._name(plan.target)} is not empty"
+            raise FailedPrecondition(plan.what, why, FORCE_ADVICE)
 
     async def _stop_users(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
         """Holds the copies, and waits until no program on a reachable node has them mounted."""
@@ -240,16 +265,20 @@ class Transfer(ABC):
         await self._holds.prepare_switch(plan, operation_id)
         for writer in writers:
             await writer.step()
-        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty)
+        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty, forms=self._forms)
 
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
         for name, size_bytes in sizes.items():
-            await self._report(plan, TransferredVolume(name=name, size_bytes=size_bytes))
+            await self._report(
+                plan, TransferredVolume(name=name, size_bytes=size_bytes, kept_as=plan.kept.get(name, ""))
+            )
         await self._wait_for_users(plan, replaced)
 
     def _add_nodes(self, plan: Plan, result: TransferredVolume) -> None:
         has_old_copy = plan.source != plan.target and copy_on(self._store, result.name, plan.source) is not None
+        standby = (copy_on(self._store, result.name, plan.target) or VolumeCopy()).standby
+        result.is_source_standby = not plan.is_import and standby.node_id == plan.source
         result.source = self._name(plan.source) if has_old_copy else ""
         result.target = self._name(plan.target)
 

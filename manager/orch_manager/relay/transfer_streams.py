@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
-from typing import Any, Final
+from contextlib import aclosing, asynccontextmanager, closing
+from typing import Any, Final, TypeVar
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.broker import Relay, RelayBroker
@@ -15,6 +15,7 @@ from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayIn
 from orch_rpc.errors import FailedPrecondition, Unavailable, from_call_error
 from orch_support.cancellation import TaskGroup
 
+_Result = TypeVar("_Result")
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
@@ -49,11 +50,13 @@ class TransferStreams:
     """Runs a transfer beside the client's stream, so that a client that stops reading does not stall a move."""
 
     def __init__(self, registry: SessionRegistry, broker: RelayBroker) -> None:
-        self._registry = registry
+        self.registry = registry
         self._broker = broker
         self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
         self._group = TaskGroup()
         self._active_s = 0.0
+        #: The name of the node that has refused or gone away, if one has.
+        self.failed_node = ""
 
     async def run(self, work: Coroutine[Any, Any, None]) -> AsyncGenerator[RelayOutput]:
         """Yields what `work` sends. It is cancelled when the iteration ends or a node fails."""
@@ -79,6 +82,19 @@ class TransferStreams:
             await asyncio.gather(task, return_exceptions=True)
             work.close()
 
+    async def run_unattended(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+        """Works like `run` for work that has no client, and returns its result."""
+        results = []
+
+        async def keep_result() -> None:
+            results.append(await work)
+
+        with closing(work):
+            async with aclosing(self.run(keep_result())) as outputs:
+                async for _ in outputs:
+                    pass
+        return results[0]
+
     async def send(self, output: RelayOutput) -> None:
         """Sends a message to the client, waiting if it is slow."""
         await self._outputs.put(output)
@@ -101,9 +117,10 @@ class TransferStreams:
             OrchError: the node is unreachable or refuses. Later failures end the whole transfer.
         """
         await self.wait_for(node_id)
-        name = node_name(self._registry.store, node_id)
-        session = self._registry.sessions.get(node_id)
+        name = node_name(self.registry.store, node_id)
+        session = self.registry.sessions.get(node_id)
         if session is None:
+            self.failed_node = name
             raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
         async with self._broker.open(node_id, call) as relay:
             end = NodeEnd(relay)
@@ -123,7 +140,9 @@ class TransferStreams:
 
     async def _next(self, what: str, name: str, outputs: AsyncIterator[RelayOutput]) -> RelayOutput:
         output = await anext(outputs, None)
-        self._active_s = self._registry.clock.monotonic_s()
+        self._active_s = self.registry.clock.monotonic_s()
+        if output is None or output.HasField("error"):
+            self.failed_node = self.failed_node or name
         if output is None or output.error.code == "UNAVAILABLE":
             raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
         if output.HasField("error"):
@@ -155,9 +174,9 @@ class TransferStreams:
 
     async def _watch(self, what: str, node_id: str, session: object) -> None:
         """Fails when the node's session ends. A node that loses power does not close its streams."""
-        name = node_name(self._registry.store, node_id)
-        while self._registry.sessions.get(node_id) is session:
-            if self._registry.clock.monotonic_s() - self._active_s > _IDLE_S:
+        name = node_name(self.registry.store, node_id)
+        while self.registry.sessions.get(node_id) is session:
+            if self.registry.clock.monotonic_s() - self._active_s > _IDLE_S:
                 raise _stalled(what, name)
             await asyncio.sleep(_WATCH_S)
         raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)

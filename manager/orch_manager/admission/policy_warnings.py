@@ -1,0 +1,127 @@
+"""Tells whoever changes a volume's policies what that costs, and what stands in its way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from orch_manager.control_loops.scheduler.filters import Requirements
+from orch_manager.control_loops.scheduler.nodes import NodeInfo
+from orch_manager.control_loops.scheduler.volume_affinity import broken_rule
+from orch_manager.state import queries, task_states
+from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.pods import pod_services
+from orch_manager.state.protection import policies_of
+from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import CURRENT, copies_of, current_copies, node_name, volume_sources
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
+from orch_model.volumes.policies import record_name, slot_patterns
+from orch_model.volumes.protection import is_on_btrfs, pool_problem
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, VolumeSpec
+from orch_support.text import first_few
+
+_NAMED: Final = 3
+_ASYNCHRONOUS: Final = (
+    "the standby of {} is asynchronous: a failover loses the writes since the last snapshot. "
+    "If you cannot lose one commit, use the database's own replication"
+)
+_PRICE: Final = (
+    "{} will be on btrfs. In a pool file, which a node uses unless it was given a btrfs file system, "
+    "a database keeps only 35 to 50 % of its peak commit rate"
+)
+_LEASE: Final = (
+    "with failover, the users of {} stop answering when their node has not reached "
+    f"a quorum of the managers for {defaults.LEASE_MS // 1000} s"
+)
+_NO_STANDBY: Final = "{} will no longer have a standby"
+_GOES_ON: Final = (
+    "The users are stopped for that. It goes on after the deploy has finished, "
+    "and orch status lists it until it is done"
+)
+_TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_GOES_ON}"
+_TO_PLAIN: Final = f"{{}} will be copied to a plain directory. {_GOES_ON}"
+
+
+def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list[str]:
+    """Returns the warnings about the volumes that a request writes, and those that its services mount.
+
+    Args:
+        reader: the state before the volumes are written.
+        written: the new and changed objects of the request.
+    """
+    after = PendingState(reader)
+    for item in written:
+        after.set(type(item), item.id, item)
+    records = {name_of(item): item for item in written if isinstance(item, Volume)}
+    mounted = {name for item in written if isinstance(item, Service) for name in _sources(item)}
+    for name in mounted.difference(records):
+        records |= {name_of(record): record for record in after.find(Volume, name=name)}
+    # Each of these is said once, in this order, for all the volumes that it concerns.
+    texts = (_ASYNCHRONOUS, _PRICE, _LEASE, _NO_STANDBY, _TO_BTRFS, _TO_PLAIN)
+    effects: dict[str, list[str]] = {text: [] for text in texts}
+    obstacles: list[str] = []
+    for name, record in sorted(records.items()):
+        old, new = policies_of(reader, name), policies_of(after, name)
+        if not is_on_btrfs(old) and not is_on_btrfs(new):
+            continue
+        if bool(old.standby_ms) != bool(new.standby_ms):
+            effects[_ASYNCHRONOUS if new.standby_ms else _NO_STANDBY].append(name)
+        if new.HasField("failover") and not old.HasField("failover"):
+            effects[_LEASE].append(name)
+        if not is_on_btrfs(old):
+            effects[_PRICE].append(name)
+        volumes = volumes_of_record(after, record)
+        copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
+        # A copy that was only created is converted too, once a task has started with it.
+        existing = (copy for volume in volumes for copy in current_copies(after, volume))
+        reasons = [_conversion_obstacle(after, copy) for copy in existing if copy.is_subvolume != is_on_btrfs(new)]
+        if not all(reasons):
+            effects[_TO_BTRFS if is_on_btrfs(new) else _TO_PLAIN].append(name)
+        obstacles += list(filter(None, reasons))[:_NAMED]
+        if is_on_btrfs(new):
+            obstacles += _node_warnings(after, name, new, copies)
+    return [text.format(f"volume {', '.join(names)}") for text, names in effects.items() if names] + obstacles
+
+
+def _sources(service: Service) -> set[str]:
+    return set(map(record_name, volume_sources(service.spec.task)))
+
+
+def _conversion_obstacle(reader: StoreReader, copy: VolumeCopy) -> str:
+    """Returns why a copy that has the wrong form will keep it, or an empty string."""
+    if not copy.is_subvolume and (problem := pool_problem(reader.get(Node, copy.node_id) or Node())):
+        where = f"volume {copy.volume} is on {node_name(reader, copy.node_id)}, which has no btrfs"
+        return f"{where} ({problem}); it stays a plain directory until you fix that, or move the volume"
+    if copy.HasField("conversion_failure") and not copy.HasField("hold"):
+        return f"the conversion of volume {copy.volume} has failed: {copy.conversion_failure.why}; see orch status"
+    return ""
+
+
+def _node_warnings(reader: StoreReader, name: str, spec: VolumeSpec, copies: Sequence[VolumeCopy]) -> Iterator[str]:
+    allowed = _allowed_nodes(reader, name)
+    with_pool = {node.id for node in allowed if not pool_problem(node)}
+    reasons = sorted(f"{node_name(reader, node.id)}: {pool_problem(node)}" for node in allowed if pool_problem(node))
+    detail = f" ({first_few(reasons, _NAMED)})" if reasons else ""
+    if allowed and not with_pool and not copies:
+        yield f"the users of volume {name} will wait, because no node that suits them has btrfs{detail}"
+        return
+    holders = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
+    if spec.standby_ms and not (holders and all(with_pool - {holder} for holder in holders)):
+        yield (
+            f"volume {name} will have no standby, because no second node has btrfs and suits its users{detail}; "
+            "add a node, or loosen their constraints"
+        )
+
+
+def _allowed_nodes(reader: StoreReader, name: str) -> list[Node]:
+    """Returns the nodes that all users of a volume, and their pods, may run on."""
+    names = {name, *slot_patterns(name)}
+    users = (service for service in queries.services(reader) if not names.isdisjoint(_sources(service)))
+    members = (each for user in users for each in pod_services(reader, user) if not each.pending_delete)
+    rules = [Requirements.from_task(task_states.new_task(each, 1, task_id="", now_ms=0)) for each in members]
+    nodes = (node for node in reader.all(Node) if node.spec.availability != NODE_AVAILABILITY_DRAIN)
+    return [node for node in nodes if not any(broken_rule(each, NodeInfo(node)) for each in rules)]
