@@ -173,7 +173,7 @@ def main() -> None:
                 next_copy(playground, time.time())
                 for number in range(1, options.rounds + 1):
                     start_s = time.time()
-                    run_in(playground, "pool", "pgbench -n -t 1000; psql -c checkpoint; sync -f /data")
+                    run_in(playground, "pool", "pgbench -n -c 4 -t 250; psql -c checkpoint; sync -f /data")
                     ready_s = time.time()
                     ours.append(next_copy(playground, start_s))
                     assert ours[-1][0] > ready_s, "the transactions took too long: raise --period"
