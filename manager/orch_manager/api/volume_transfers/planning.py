@@ -318,7 +318,7 @@ def suitable_targets(
         elif any(copy and copy.state == CURRENT for copy in copies):
             obstacles.append(_Rejection(1, f"{name} has a copy of its own", "add a node"))
         elif kept and not for_standby:
-            obstacles.append(_Rejection(0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
+            obstacles.append(_Rejection(-1, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif needs_pool and (problem := pool_problem(info.node)):
             obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))
         elif obstacle := _obstacle(tasks, info):
