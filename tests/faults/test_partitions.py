@@ -13,7 +13,10 @@ from cluster.standbys import standby_playground
 
 ROUNDS = int(os.environ.get("ORCH_TEST_PARTITIONS") or 20)
 FAULTS = ("none", "orchd", "leader", "network", "one-way")
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300 + 180 * ROUNDS)]
+RUNS = (
+    pytest.param(1, id="once", marks=pytest.mark.promise),
+    pytest.param(ROUNDS, id="many", marks=(pytest.mark.long, pytest.mark.timeout(300 + 180 * ROUNDS))),
+)
 
 
 def partition(playground: Playground, number: int) -> None:
@@ -46,10 +49,11 @@ def partition(playground: Playground, number: int) -> None:
     wait_for(lambda: not playground.orch("volume", "rm", "--node", name, VOLUME, ok=False).status, "the removal", 60)
 
 
-def test_the_old_side_stops_answering_before_the_new_side_starts(tmp_path: Path, busybox: str) -> None:
+@pytest.mark.parametrize("rounds", RUNS)
+def test_the_old_side_stops_answering_before_the_new_side_starts(tmp_path: Path, busybox: str, rounds: int) -> None:
     """Each acknowledged row is in the current or the diverged copy, even if orchd or the leader is killed."""
     with standby_playground(tmp_path, busybox, managers=3, workers=0, **SHORT_LEASE) as playground:
         playground.orch("cluster", "update", "--dispatcher-heartbeat", "2s")
         playground.deploy("ledger", STACK.replace("PERIOD", "3s"), limit_s=120)
-        for number in range(ROUNDS):
+        for number in range(rounds):
             partition(playground, number)

@@ -126,7 +126,7 @@ def _receive_request(pool: Pool, snapshot: VolumeSnapshot, staging: Path) -> Rec
     if snapshot.parent_id:
         path = pool.snapshot_path(snapshot.volume, snapshot.parent_id)
         parent, parent_in_subvolume = str(path), subvolumes.path_in_subvolume(path.parent) + path.name
-    return Receive(_program(), capability_mask(_CAPABILITIES), str(staging), parent, parent_in_subvolume)
+    return Receive(_program(), capability_mask([*_CAPABILITIES]), str(staging), parent, parent_in_subvolume)
 
 
 async def _feed(read: Callable[[], Awaitable[bytes]], pipe: asyncio.StreamWriter) -> None:
