@@ -25,7 +25,7 @@ from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.host.capacity import read_disks
 from orch_agent.observability.consumers import disk_consumers
 from orch_agent.volumes.btrfs import subvolumes
-from orch_agent.volumes.btrfs.pool import POOL_FILE, PoolOptions
+from orch_agent.volumes.btrfs.pool import POOL_FILE, Pool, PoolOptions
 from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeInUse
 from orch_agent.volumes.pool_monitor import PoolMonitor
 from orch_agent.volumes.reading import fingerprint
@@ -273,8 +273,27 @@ def test_a_nested_subvolume_fails_the_snapshot_of_its_group(host: Disk) -> None:
     with pytest.raises(VolumeError, match="volume db contains the btrfs subvolume 'hidden'"):
         asyncio.run(snapshotter(store).keep(["wal", "db"], "s1"))
     assert store.pool.volumes_with_snapshots() == []
+    run("btrfs", "property", "set", data, "ro", "true")
     store.remove("db")
     assert subvolume_count(store) == 1
+
+
+def test_a_deep_leftover_does_not_stop_the_next_start(host: Disk) -> None:
+    """A hostile stream can leave one in the staging directory."""
+    store = start(host)
+    create(store)
+    run("mkdir", "-p", store.pool.path / "staging" / ("a/" * 1200))
+    assert not list((start(host).pool.path / "staging").iterdir())
+
+
+def test_no_pool_is_created_where_containers_could_delete_it(host: Disk, tmp_path: Path) -> None:
+    """With that option, the kernel lets the owner of a subvolume delete it by its ID from any mount."""
+    store = start(host)
+    create(store)
+    other = Pool(tmp_path, PoolOptions(directory=store.pool.path))
+    assert not other.problem()
+    run("mount", "-o", "remount,user_subvol_rm_allowed", store.pool.path)
+    assert "without that option" in other.problem()
 
 
 def test_a_move_tells_the_files_of_nested_subvolumes_apart(host: Disk, tmp_path: Path) -> None:

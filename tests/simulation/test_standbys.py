@@ -194,6 +194,7 @@ async def test_a_removed_key(pools: Pools) -> None:
     """The standby goes, but not while the volume's own node is down. Any leader cleans a node that was away."""
     await pools.deploy()
     standby_node, _, home = pools.cluster.agents
+    home.volumes.volumes.add(name="data", is_subvolume=True)
     home.connected = False
     await asyncio.sleep(30)
     await pools.deploy(period_s=0, wait_s=60)
@@ -238,3 +239,19 @@ async def test_images(pools: Pools) -> None:
         bring.side_effect = None
         await asyncio.sleep(4 * PERIOD_S)
     assert not pools.standby().HasField("failure")
+
+
+@long
+@with_pools
+async def test_it_outlives_its_key_while_the_data_is_missing(pools: Pools) -> None:
+    """The node is up, but has lost its pool. Removing the key then must not delete the last of the data."""
+    await pools.deploy(wait_s=5)
+    standby = pools.standby()
+    disk = pools.cluster.agents[2].volumes.volumes
+    del disk[:]
+    disk.add(name="data", is_subvolume=True, is_missing=True)
+    await pools.deploy(period_s=0, wait_s=2 * PERIOD_S)
+    assert pools.snapshots["node0", "data"] == {standby.snapshot_id} == {pools.standby().snapshot_id}
+    disk[0].is_missing = False
+    await asyncio.sleep(2 * PERIOD_S)
+    assert not pools.holders()

@@ -151,7 +151,8 @@ class VolumeStore:
         if not (self._directory(name) / _DATA).is_dir() and not (self._root / _REMOVED / name).exists():
             raise VolumeError(
                 f"the data of volume {name} is missing from the disk of {node}",
-                f"put it back, use orch volume restore or import, or start with an empty volume after: {forget}",
+                f"put it back, use orch volume failover (if it has a standby), restore or import, "
+                f"or start with an empty volume after: {forget}",
             )
         if generation is not None and generation < self.superseded_below(name):
             raise VolumeError(
@@ -217,7 +218,7 @@ class VolumeStore:
         self._require_pool(name)
         volume = self.inspect(name)
         if volume.is_missing:
-            advice = "use orch volume restore, or give the data up with orch volume rm"
+            advice = "use orch volume failover (if it has a standby) or restore, or give it up with orch volume rm"
             raise VolumeError(f"the data of volume {name} is missing from the node's btrfs pool", advice)
         return volume
 
@@ -379,7 +380,8 @@ class VolumeStore:
 
     def _require_pool(self, name: str) -> None:
         if self.is_subvolume(name) and self.pool.exists() and not self.pool.mount():
-            raise VolumeError(f"the data of volume {name} is missing from its node", self.pool.problem())
+            advice = f"{self.pool.problem()}; if it has a standby, you can also run: orch volume failover {name}"
+            raise VolumeError(f"the data of volume {name} is missing from its node", advice)
 
     def _refuse_mounts(self, directory: Path) -> None:
         """Raises `VolumeInUse` if deleting a volume would also empty a file system that somebody has mounted in it."""

@@ -65,6 +65,10 @@ class AgentSession:
         self._outbox.append(message)
         self.wake.set()
 
+    def has_unsent_answer(self) -> bool:
+        """Returns whether the answer to a request for leases is still queued."""
+        return any(message.HasField("leases") and not message.leases.is_prompt for message in self._outbox)
+
     def end(self, reason: str, *, reconnect: bool) -> None:
         """Closes the stream after sending the reason to the agent."""
         if self.end_reason is None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.state import job_starts, task_states
-from orch_manager.state.volume_copies import has_lost_its_copy, has_started, record_starts
+from orch_manager.state.volume_copies import has_lost_its_copy, has_started, local_volumes, record_starts
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -65,6 +65,8 @@ def _shorten_status(task: Task) -> None:
     status = task.status
     if status.ports:
         del status.ports[len(task.endpoint.ports) :]
+    if status.subvolumes:
+        status.subvolumes[:] = [volume for volume in local_volumes(task) if volume in status.subvolumes]
     if status.ByteSize() <= defaults.HEALTH_OUTPUT_BYTES:
         return
     texts = ((status, "message"), (status, "error"), (status, "notice"))

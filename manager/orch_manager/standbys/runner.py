@@ -26,7 +26,7 @@ from orch_manager.standbys.schedule import Attempts
 from orch_manager.standbys.sending import send_snapshot
 from orch_manager.standbys.superseded import remove_superseded
 from orch_manager.state.task_states import unschedulable_reason
-from orch_manager.state.volume_copies import CURRENT, node_name, volume_sources
+from orch_manager.state.volume_copies import CURRENT, copy_on, node_name, volume_sources
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -34,6 +34,7 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupFailure
+from orch_proto.node_pb2 import NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy, VolumeStandby
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
@@ -173,6 +174,7 @@ class _Runner:
         self._note_changes()
         leads_ms = {volume: attempts.duration_ms for volume, attempts in self._attempts.items()}
         due_ms, unwanted = await self._store.read_in_thread("", partial(self._survey, list(self._copy_ids), leads_ms))
+        unwanted = [copy_id for copy_id in unwanted if await self._is_on_disk(copy_id)]
         if unwanted:
             await self._write("cannot remove a standby", partial(_clear_standbys, unwanted))
         self._attempts = {volume: each for volume, each in self._attempts.items() if volume in due_ms}
@@ -192,6 +194,15 @@ class _Runner:
                 seen.update(await self._start(volume, is_due=left_s <= 0))
                 wait_s = min(wait_s, max(left_s, 1))
         return wait_s
+
+    async def _is_on_disk(self, copy_id: str) -> bool:
+        """Asks a copy's node. One that is up may have lost its pool, and the standby is then all that is left."""
+        node_id, _, volume = copy_id.partition("/")
+        try:
+            listing = await self._parts.calls.ask(node_id, NodeCall(volume_list=VolumeListCall(name=volume)))
+        except OrchError:
+            return False
+        return any(each.name == volume and not each.is_missing for each in listing.volume_list.volumes)
 
     def _survey(self, copy_ids: list[str], leads_ms: dict[str, int]) -> tuple[dict[str, int], list[str]]:
         """Returns when each volume is due, and the IDs of the copies whose standby is no longer wanted."""
@@ -232,7 +243,9 @@ class _Runner:
         target = ""
         if not isinstance(plan.suitable, OrchError):
             given_up = attempts.given_up(self._clock.unix_ms())
-            target = schedule.choose_node(plan.suitable, plan.current, self._parts.cleaner.holders(volume), given_up)
+            # A node's word alone must not make it the standby, which gets all the data.
+            holders = [each for each in self._parts.cleaner.holders(volume) if copy_on(self._store, volume, each)]
+            target = schedule.choose_node(plan.suitable, plan.current, holders, given_up)
             if target in given_up:  # all have failed, so each gets another chance
                 attempts.failing_since_ms.clear()
             self._images.request(target, plan.images)

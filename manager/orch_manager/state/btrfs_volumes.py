@@ -8,7 +8,7 @@ from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, known_state
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.status.standby_problems import lacks_protection
 from orch_model.volumes.policies import slot_patterns
 from orch_model.volumes.protection import is_on_btrfs
@@ -29,6 +29,8 @@ def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
     """Returns whether a current copy is a subvolume and should be a plain directory, or the reverse."""
     if known_state(copy) != CURRENT or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
         return False
+    if copy.is_subvolume and cluster_of(reader).backups_paused_since_unix_ms:
+        return False  # a restored state may be older than the key
     # The volume of a removed stack has no record. It keeps its form, which the next deploy probably wants again.
     return any(reader.find(Volume, name=name) for name in (copy.volume, *slot_patterns(copy.volume)))
 

@@ -282,3 +282,25 @@ def test_the_users_follow_the_data(shape: Shape, before: ops.Operation) -> None:
     story = play(shape, ops.Deploy(), ops.Wait(90), before, *after)
     assert story.did(ops.FailOver)
     assert story.now.good_sites or story.last.file.program == "crashes"
+
+
+@pytest.mark.long
+@in_world
+async def test_an_outdated_record_gives_way_to_the_snapshot_that_is_there(world: World) -> None:
+    """Managers that come from a backup know only a snapshot that has been replaced since."""
+    outdated = current(world).standby
+    await asyncio.sleep(150)
+    old, new = nodes(world)
+    moment = backup_time(current(world).standby.taken_at_unix_ms)
+    old.lose_power()
+
+    def forget(transaction: Any) -> None:
+        for volume in (DATA, LOGS):
+            copy = transaction.edit(VolumeCopy, current(world, volume).id)
+            copy.standby.CopyFrom(outdated)
+            transaction.update(copy)
+
+    await world.store.update(forget, reason="test")
+    assert f"is from {moment}" in await world.fail_over(DATA)
+    await asyncio.sleep(20)
+    assert serves(new)

@@ -162,6 +162,9 @@ class Pool:
         if is_new and directory is not None and not subvolumes.is_btrfs(directory):
             raise VolumeError(f"its --btrfs-dir {directory} is not a directory on btrfs", "mount that file system")
         if is_new:
+            if subvolumes.lets_anyone_delete(directory or self.path.parent):
+                why = "its btrfs is mounted with user_subvol_rm_allowed, so any container could delete every volume"
+                raise VolumeError(why, "mount it without that option")
             return
         if self.is_mounted():
             if os.statvfs(self.path).f_flag & os.ST_RDONLY:  # btrfs does that after an I/O error
@@ -391,7 +394,7 @@ class Pool:
         finally:
             try:
                 subvolumes.remove(directory)
-            except (OSError, RecursionError) as error:
+            except OSError as error:
                 log.warning("volumes.leftover_kept", path=str(directory), reason=error)
 
     def _snapshots_of(self, volume: str) -> Path:

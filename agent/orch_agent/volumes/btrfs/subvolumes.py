@@ -26,6 +26,7 @@ _SUBVOL_CREATE: Final = 0x5000940E
 _TREE_SEARCH: Final = 0xD0009411
 _INO_LOOKUP: Final = 0xD0009412
 _SNAP_CREATE_V2: Final = 0x50009417
+_SUBVOL_SETFLAGS: Final = 0x4008941A
 _FS_INFO: Final = 0x8400941F
 _SNAP_DESTROY_V2: Final = 0x5000943F
 
@@ -86,14 +87,28 @@ def nested_name(path: Path) -> str:
 
 def remove(path: Path) -> None:
     """Removes whatever is at a path on btrfs, with all subvolumes in it. The kernel frees their space later."""
-    if path.is_symlink() or not path.is_dir():
-        path.unlink(missing_ok=True)
-    elif path.stat().st_ino == _TOP_INODE:
-        _delete(path)
-    else:
-        for child in list(path.iterdir()):
-            remove(child)
-        path.rmdir()
+    waiting = [path]  # a stream can nest directories deeper than Python's stack
+    while waiting:
+        path = waiting[-1]
+        if path.is_symlink() or not path.is_dir():
+            path.unlink(missing_ok=True)
+        elif path.stat().st_ino == _TOP_INODE:
+            _delete(path)
+        elif children := list(path.iterdir()):
+            waiting += children
+            continue
+        else:
+            path.rmdir()
+        waiting.pop()
+
+
+def lets_anyone_delete(path: Path) -> bool:
+    """Returns whether a path is on a file system on which root in any container can delete every subvolume."""
+    with _opened(path) as directory:
+        details = Path(f"/proc/self/fdinfo/{directory}").read_text()
+    mount_id = details.partition("mnt_id:")[2].split()[0].encode()
+    lines = (line.split(b" ") for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    return any(fields[0] == mount_id and b"user_subvol_rm_allowed" in fields[-1].split(b",") for fields in lines)
 
 
 def free_bytes(path: Path) -> int:
@@ -125,6 +140,8 @@ def _delete(path: Path) -> None:
     """Deletes a subvolume. A task may have created others in it, which go first."""
     with _opened(path) as subvolume:
         waiting = [_id_of(subvolume)]
+        if _first_child(subvolume, waiting[0]):  # nothing can be deleted in a subvolume that a task has made read-only
+            fcntl.ioctl(subvolume, _SUBVOL_SETFLAGS, struct.pack("=Q", 0))
     with _opened(path.parent) as parent:
         while waiting:
             if child := _first_child(parent, waiting[-1]):

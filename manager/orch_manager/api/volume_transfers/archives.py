@@ -104,6 +104,7 @@ class Import(Transfer):
     async def _run(self, context: Any, source: str, target: str) -> None:
         plan = await self._plan_import(source, target)
         (name,) = plan.volumes
+        await self._warn_of_standbys(plan)
         with self._holds.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 writer = await self._open_writer(stack, plan, calls.VolumeWriteCall(name=name, replace=plan.force))

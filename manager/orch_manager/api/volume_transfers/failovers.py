@@ -5,26 +5,29 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.transfer import LeaderParts
 from orch_manager.backups.records import record_of
+from orch_manager.errors import translate_errors
 from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.standbys.sending import list_snapshots
+from orch_manager.standbys.snapshots import origin_of
 from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, known_state, node_name
+from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
 from orch_model.backups.repositories import repository_of
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import TransferredVolume, VolumeWriteCall
-from orch_proto.objects_pb2 import Node, VolumeCopy
+from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError
-
-_REPLACE: Final = VolumeWriteCall(replace=True)
 
 
 async def fail_over(parts: LeaderParts, volume: str, *, snapshot_id: str = "") -> list[TransferredVolume]:
@@ -92,6 +95,8 @@ class Failover(Move):
         if await self._has_data(source, volumes):
             await self._move_to_standby(source, standby.node_id)
             return
+        copies = await self._with_present_snapshot(copies)
+        standby = copies[0].standby
         plan = Plan(
             self._what,
             volumes,
@@ -107,6 +112,31 @@ class Failover(Move):
         await self._check(plan)
         await self._check_obstacles(plan)
         await self._promote(plan, copies)
+
+    async def _with_present_snapshot(self, copies: list[VolumeCopy]) -> list[VolumeCopy]:
+        """Managers that come from a backup have the record of a snapshot that later ones have replaced."""
+        recorded = copies[0].standby
+        listed = await list_snapshots(self._streams, self._what, recorded.node_id, [copy.volume for copy in copies])
+        common = set.intersection(*listed.values())
+        origins = {each: origin for each in common if (origin := origin_of(each))}
+        own = [each for each, origin in origins.items() if origin.node_id == copies[0].node_id]
+        newest = max(own, default="")
+        if recorded.snapshot_id in common or newest < recorded.snapshot_id:
+            return copies
+        standby = VolumeStandby(node_id=recorded.node_id, snapshot_id=newest)
+        standby.taken_at_unix_ms = origins[newest].taken_at_unix_ms
+        await self._correct_record(copies, standby)
+        return [_with_standby(copy, standby) for copy in copies]
+
+    async def _correct_record(self, copies: Sequence[VolumeCopy], standby: VolumeStandby) -> None:
+        def write(transaction: Transaction) -> None:
+            for copy in copies:
+                if transaction.get(VolumeCopy, copy.id) != copy:
+                    raise FailedPrecondition(self._what, "its record has changed meanwhile", "repeat the command")
+                transaction.update(_with_standby(copy, standby))
+
+        with translate_errors(self._what):
+            await self._store.update(write, reason="standby")
 
     async def _has_data(self, node_id: str, volumes: Sequence[str]) -> bool:
         """Returns whether a node answers, and has the volumes on its disk."""
@@ -145,9 +175,9 @@ class Failover(Move):
                 self._leader.registry.leases.end(plan.volumes),
                 AsyncExitStack() as stack,
             ):
-                writers = await self._stage_snapshot(
-                    stack, plan, dict.fromkeys(plan.volumes, _REPLACE), plan.snapshot_id
-                )
+                labels = {name: policies_of(self._store, name).annotations.labels for name in plan.volumes}
+                writes = {name: VolumeWriteCall(replace=True, labels=labels[name]) for name in plan.volumes}
+                writers = await self._stage_snapshot(stack, plan, writes, plan.snapshot_id)
                 if await self._has_data(plan.source, plan.volumes):
                     why = f"{self._name(plan.source)} answers again"
                     raise FailedPrecondition(plan.what, why, "to move the volume without any loss, repeat the command")
@@ -191,6 +221,9 @@ class FailoverDryRun(Failover):
         async with aclosing(self._streams.run(self.run(None))) as outputs:
             self._result.warnings.extend([output.warning async for output in outputs if output.warning])
         return self._result
+
+    async def _correct_record(self, *_: Any) -> None:
+        pass
 
     async def _check_obstacles(self, plan: Plan) -> None:
         await self._warn(*await self._obstacles(plan))
@@ -242,6 +275,12 @@ def _loses_nothing(reader: StoreReader, copies: Sequence[VolumeCopy]) -> bool:
     """Managers that come from a backup do not know whether the node has run since its shutdown."""
     node = reader.get(Node, copies[0].node_id) or Node()
     return not node.status.restored and all(copy.standby.is_final for copy in copies)
+
+
+def _with_standby(stored: VolumeCopy, standby: VolumeStandby) -> VolumeCopy:
+    copy = copy_of(stored)
+    copy.standby.CopyFrom(standby)
+    return copy
 
 
 def _is_on(reader: StoreReader, volume: str, node_id: str) -> bool:

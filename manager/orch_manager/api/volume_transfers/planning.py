@@ -257,12 +257,19 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: they cannot.
     """
     tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
+    if plan.snapshot_id:
+        tasks = _without_containers(tasks)
     if not tasks:
         return
     (target,) = _node_infos(reader, [plan.target])
     obstacle = _obstacle(_with_requirements(tasks), target)
     if obstacle and not _suits_stable(reader, tasks, plan.target):
         raise FailedPrecondition(plan.what, *obstacle)
+
+
+def _without_containers(tasks: Iterable[Task]) -> list[Task]:
+    """Leaves out standalone containers. One that somebody has left behind must not cost a database its standby."""
+    return [task for task in tasks if not is_standalone(task)]
 
 
 def _suits_stable(reader: StoreReader, tasks: Iterable[Task], node_id: str) -> bool:
@@ -300,7 +307,8 @@ def suitable_targets(
     Raises:
         FailedPrecondition: there is none.
     """
-    tasks = _with_requirements(dependents(reader, volumes, source) if source else _future_users(reader, volumes))
+    needing = dependents(reader, volumes, source) if source else _future_users(reader, volumes)
+    tasks = _with_requirements(_without_containers(needing) if for_standby else needing)
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)

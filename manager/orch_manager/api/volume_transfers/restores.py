@@ -193,6 +193,7 @@ class Restore(Transfer):
         return writes
 
     async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall]) -> None:
+        await self._warn_of_standbys(plans[0])
         with self._holds.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 opening = partial(self._open_writers, writes=writes, group_id=operation_id)
@@ -279,6 +280,7 @@ class RestoreDryRun(Restore):
         return candidates
 
     async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall]) -> None:
+        await self._warn_of_standbys(plans[0])
         async with AsyncExitStack() as stack:
             plan, _ = await self._open_first(stack, plans, lambda _, each: self._check_node(each))
         for write in writes:

@@ -38,6 +38,7 @@ from orch_manager.state.volume_copies import (
     require_deletable,
 )
 from orch_manager.store.tables import StoreReader
+from orch_model.backups.times import backup_time
 from orch_model.services.modes import slot_of
 from orch_model.services.restart import stop_wait_ms
 from orch_model.services.revisions import is_waiting
@@ -167,6 +168,18 @@ class Transfer(ABC):
     async def _warn(self, *texts: str) -> None:
         for text in texts:
             await self._streams.send(RelayOutput(warning=text))
+
+    async def _warn_of_standbys(self, plan: Plan) -> None:
+        """Says that new data ends a standby which may be all that is left of the newest."""
+        for copy in (copy for name in plan.volumes for copy in copies_of(self._store, name)):
+            standby = copy.standby
+            if not has_standby(self._store, copy) or standby.taken_at_unix_ms <= plan.backup_time_unix_ms:
+                continue
+            if standby.HasField("failure") or not task_states.node_is_up(self._store.get(Node, copy.node_id)):
+                await self._warn(
+                    f"this gives up the standby of {copy.volume} from {backup_time(standby.taken_at_unix_ms)}; "
+                    f"to go on from that instead: orch volume failover {copy.volume}"
+                )
 
     # ---- writing a copy ------------------------------------------------------------------------------
 
