@@ -97,7 +97,7 @@ class Playground:
     #: The quota of the members that are started from now on. 0 is etcd's default.
     etcd_quota_bytes: int = 0
     #: The `orch` to run. The nodes run the orchd beside it.
-    program: Path = ORCH
+    program: Path | None = None
     _index: int = field(default=0)
     _denied: tuple[str, ...] = ()
 
@@ -134,7 +134,7 @@ class Playground:
     ) -> Result:
         """Runs `orch` against a node's manager. The command must succeed unless ``ok`` is False."""
         process = subprocess.run(
-            [self.program, *args],
+            [self.program or ORCH, *args],
             capture_output=True,
             text=True,
             timeout=limit_s,
