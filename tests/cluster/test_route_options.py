@@ -25,6 +25,8 @@ defaults
   timeout client 1m
 frontend site
   bind :8080 proto h2
+  # HAProxy 2.6 skips its rules for a response if the task resets the stream while the request's body is on its way.
+  option http-buffer-request
   http-request return content-type text/plain lf-string %[hostname]
 frontend login
   bind :8081
