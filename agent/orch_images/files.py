@@ -41,7 +41,7 @@ def require_space(path: Path | int, needed_bytes: int = 0) -> None:
 
 def sync_tree(path: Path) -> None:
     """Syncs the whole file system of `path`, which is faster than syncing thousands of files individually."""
-    with _directory(path) as descriptor:
+    with opened_directory(path) as descriptor:
         if _libc.syncfs(descriptor) != 0:
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number), str(path))
@@ -120,7 +120,8 @@ def tree_bytes(directory: Path) -> int:
 
 
 @contextlib.contextmanager
-def _directory(path: Path) -> Iterator[int]:
+def opened_directory(path: Path) -> Iterator[int]:
+    """Yields a descriptor of a directory. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield descriptor

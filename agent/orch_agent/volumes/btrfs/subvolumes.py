@@ -9,11 +9,11 @@ import fcntl
 import os
 import struct
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from orch_images.files import opened_directory
 from orch_kernel import KernelError, mounts
 
 _MAGIC: Final = 0x9123683E
@@ -59,7 +59,7 @@ def is_subvolume(path: Path) -> bool:
 
 def path_in_subvolume(directory: Path) -> str:
     """Returns a directory's path from the top of its subvolume, which need not be mounted. It ends with a slash."""
-    with _opened(directory) as descriptor:
+    with opened_directory(directory) as descriptor:
         arguments = bytearray(struct.pack("=QQ4080x", 0, os.fstat(descriptor).st_ino))
         fcntl.ioctl(descriptor, _INO_LOOKUP, arguments)
     return os.fsdecode(bytes(arguments[16:]).partition(b"\0")[0])
@@ -67,20 +67,20 @@ def path_in_subvolume(directory: Path) -> str:
 
 def create(path: Path) -> None:
     """Creates an empty subvolume."""
-    with _opened(path.parent) as parent:
+    with opened_directory(path.parent) as parent:
         fcntl.ioctl(parent, _SUBVOL_CREATE, bytearray(_VOLUME_ARGUMENTS.pack(0, os.fsencode(path.name))))
 
 
 def snapshot(source: Path, path: Path, *, read_only: bool) -> None:
     """Creates a snapshot of a subvolume. It is on disk when this returns."""
-    with _opened(source) as original, _opened(path.parent) as parent:
+    with opened_directory(source) as original, opened_directory(path.parent) as parent:
         arguments = _VOLUME_ARGUMENTS_V2.pack(original, _READ_ONLY if read_only else 0, os.fsencode(path.name))
         fcntl.ioctl(parent, _SNAP_CREATE_V2, bytearray(arguments))
 
 
 def nested_name(path: Path) -> str:
     """Returns the name of a subvolume inside a subvolume, or an empty string."""
-    with _opened(path) as subvolume:
+    with opened_directory(path) as subvolume:
         child = _first_child(subvolume, _id_of(subvolume))
     return child[1] if child else ""
 
@@ -104,7 +104,7 @@ def remove(path: Path) -> None:
 
 def lets_anyone_delete(path: Path) -> bool:
     """Returns whether a path is on a file system on which root in any container can delete every subvolume."""
-    with _opened(path) as directory:
+    with opened_directory(path) as directory:
         details = Path(f"/proc/self/fdinfo/{directory}").read_text()
     mount_id = details.partition("mnt_id:")[2].split()[0].encode()
     lines = (line.split(b" ") for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
@@ -114,7 +114,7 @@ def lets_anyone_delete(path: Path) -> bool:
 def free_bytes(path: Path) -> int:
     """Returns how much more can be written. df(1) overlooks data that is still in memory, which can be gigabytes."""
     info = bytearray(1024)
-    with _opened(path) as directory:
+    with opened_directory(path) as directory:
         fcntl.ioctl(directory, _FS_INFO, info)
         data = Path("/sys/fs/btrfs", str(uuid.UUID(bytes=bytes(info[16:32]))), "allocation/data")
         taken = 0
@@ -126,23 +126,23 @@ def free_bytes(path: Path) -> int:
 
 def commit(path: Path) -> None:
     """Syncs a file system, and wakes the kernel's thread that frees deleted subvolumes."""
-    with _opened(path) as directory:
+    with opened_directory(path) as directory:
         fcntl.ioctl(directory, _SYNC)
 
 
 def fill_device(path: Path) -> None:
     """Enlarges a mounted file system to the size of its device."""
-    with _opened(path) as directory:
+    with opened_directory(path) as directory:
         fcntl.ioctl(directory, _RESIZE, bytearray(_VOLUME_ARGUMENTS.pack(0, b"max")))
 
 
 def _delete(path: Path) -> None:
     """Deletes a subvolume. A task may have created others in it, which go first."""
-    with _opened(path) as subvolume:
+    with opened_directory(path) as subvolume:
         waiting = [_id_of(subvolume)]
         if _first_child(subvolume, waiting[0]):  # nothing can be deleted in a subvolume that a task has made read-only
             fcntl.ioctl(subvolume, _SUBVOL_SETFLAGS, struct.pack("=Q", 0))
-    with _opened(path.parent) as parent:
+    with opened_directory(path.parent) as parent:
         while waiting:
             if child := _first_child(parent, waiting[-1]):
                 waiting.append(child[0])
@@ -169,12 +169,3 @@ def _first_child(file_system: int, subvolume_id: int) -> tuple[int, str] | None:
     child_id, length = _SEARCH_HEADER.unpack_from(arguments, _SEARCH_KEY.size)
     item = arguments[_SEARCH_KEY.size + _SEARCH_HEADER.size :][:length]
     return child_id, item[_ROOT_REF_NAME_OFFSET:].decode(errors="replace")
-
-
-@contextmanager
-def _opened(directory: Path) -> Iterator[int]:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
