@@ -89,7 +89,8 @@ class AutomaticFailovers:
             with closing(self._store.signal(Volume)) as signal:
                 async with TaskGroup() as tasks:
                     while True:
-                        records = [each for each in self._store.all(Volume) if each.spec.HasField("failover")]
+                        on_btrfs = self._store.find(Volume, btrfs=True)  # `failover` requires `standby`
+                        records = [each for each in on_btrfs if each.spec.HasField("failover")]
                         self._examine(records, tasks)
                         if not records:
                             await signal.wait()
