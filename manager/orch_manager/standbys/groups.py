@@ -71,7 +71,7 @@ def group_of_copies(reader: StoreReader, copies: Sequence[VolumeCopy]) -> Standb
 
 
 def record_standby(transaction: Transaction, group: StandbyGroup, standby: VolumeStandby) -> None:
-    """Records a snapshot that has arrived. A move calls this after its switch, with the group of the new copies.
+    """Records a snapshot that has arrived.
 
     Raises:
         FailedPrecondition: a copy is held, or has been replaced since the group was read.
