@@ -35,6 +35,8 @@ else:
     Interceptor = grpc.aio.ServerInterceptor
 
 _log = loggers.get("rpc")
+#: The value that `context.read()` returns once the peer has closed its side of a stream.
+END_OF_STREAM: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 #: The group whose members may use the Unix sockets of a node.
 SOCKET_GROUP: Final = "orch"
 #: How long after a failed write gRPC may take to report that the caller has gone.
@@ -112,6 +114,11 @@ async def _expecting_hangup() -> AsyncIterator[None]:
         raise
 
 
+def as_coroutine(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
+    """Returns a handler that writes its stream through the context, given one that may yield it instead."""
+    return partial(_write_responses, behaviour) if inspect.isasyncgenfunction(behaviour) else behaviour
+
+
 async def _write_responses(behaviour: Callable[[Any, Any], Any], request: Any, context: Any) -> None:
     """Runs a handler that is an asynchronous generator. gRPC itself would log a failed write, and not close it."""
     async with aclosing(behaviour(request, context)) as responses:
@@ -150,8 +157,7 @@ class ErrorInterceptor(Interceptor):
             return None
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-            if inspect.isasyncgenfunction(behaviour):
-                behaviour = partial(_write_responses, behaviour)
+            behaviour = as_coroutine(behaviour)
 
             # grpc.aio inspects the type of the function, which a partial would hide.
             async def run(request: Any, context: Any) -> Any:

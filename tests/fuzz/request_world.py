@@ -26,7 +26,6 @@ from orch_agent.task.setup.container_config import container_config, log_options
 from orch_agent.task.setup.privileges import apply_privileges
 from orch_images.model import ImageConfig
 from orch_manager.clock import IdSource
-from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.owners import all_teams
@@ -45,6 +44,7 @@ from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import UserRole, act_as
 from orch_rpc.certificates import Authority, new_key, new_request
 from orch_rpc.errors import Internal, OrchError
+from orch_rpc.servers import END_OF_STREAM
 from orch_runtime.config import compile_config
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import OverlayRootfs

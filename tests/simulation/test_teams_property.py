@@ -21,7 +21,6 @@ import pytest
 
 from fuzz.request_world import Context, World
 from fuzz.stall_meter import MeteredLoop
-from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.state import task_states
 from orch_manager.state.owners import all_teams
 from orch_manager.state.queries import name_of
@@ -33,6 +32,7 @@ from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
 from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import UserRole, act_as
+from orch_rpc.servers import END_OF_STREAM
 from simulation.team_requests import KINDS, TEAMS, Requests, generous_team
 
 STEPS = 300

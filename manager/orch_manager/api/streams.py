@@ -13,7 +13,6 @@ from orch_manager.api.threads import in_thread
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.scope import check_again
-from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
@@ -32,6 +31,7 @@ from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.audit_wording import node_call_action, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
+from orch_rpc.servers import END_OF_STREAM
 
 _Context = Any
 

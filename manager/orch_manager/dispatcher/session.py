@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, Final
-
-import grpc
+from typing import Final
 
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.clones import Origin
@@ -17,8 +15,6 @@ from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.batching import by_size
 from orch_rpc.errors import Cancelled, ResourceExhausted, Unavailable
 
-#: The value that `context.read()` returns once the peer has closed its side of a stream.
-END_OF_STREAM: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 #: The session is closed if an agent leaves this many messages unread.
 _OUTBOX_MESSAGES: Final = 1_000
 #: The limit on concurrent calls to one node.

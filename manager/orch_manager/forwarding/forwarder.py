@@ -8,14 +8,15 @@ outcome.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, closing
 from typing import Any, Final, NoReturn
 
 import grpc
 import grpc.aio
 
 from orch_manager.errors import LeaderRequired
-from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.forwarding.leader import LeaderLocation, LeaderTracker
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
@@ -29,6 +30,8 @@ _log = loggers.get("forwarding")
 _Context = Any
 #: Serves a serialised request on this manager and returns the serialised response.
 LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]
+#: Serves serialised requests on this manager, and writes the serialised responses to the context.
+LocalStreamHandler = Callable[[AsyncIterator[bytes], _Context], Awaitable[None]]
 #: A trailing metadata key that means the manager is not the leader and the call had no effect.
 NOT_LEADER_KEY: Final = "orch-not-leading"
 _NOT_FORWARDED: Final = "cannot forward the request to the leader"
@@ -41,6 +44,78 @@ _FORMER_LEADER_WAIT_S: Final = 1.0
 
 class _RetryableError(Exception):
     """The call had no effect and can be retried."""
+
+
+class _LeaderSearch:
+    """Finds the leader for each attempt of one call, for up to `wait_s`."""
+
+    def __init__(self, leader: LeaderTracker, method: Method, context: _Context, wait_s: float) -> None:
+        self._leader = leader
+        self._method = method
+        self._context = context
+        self._wait_s = wait_s
+        self._until_s = self._deadline_s()
+        self._pause_s = _MIN_BACKOFF_S
+        self._last_failure = ""
+
+    async def find(self) -> LeaderLocation:
+        """Returns where to make the next attempt, or raises `Unavailable`."""
+        found = await self._leader.wait(self._until_s)
+        if found is None:
+            raise self._failure()
+        return found
+
+    async def back_off(self, tried: LeaderLocation, error: Exception) -> None:
+        """Pauses because the presumed leader has died, is not ready or has been replaced, or raises `Unavailable`."""
+        _log.debug("forwarding.retrying", method=self._method.path, address=tried.address, reason=error)
+        if not self._last_failure:  # a migration may have held the call for a while before the election began
+            self._until_s = self._deadline_s()
+        self._last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
+        # Always try a new leader once, even if the deadline expired while waiting for the old one.
+        if asyncio.get_running_loop().time() >= self._until_s and self._leader.locate() == tried:
+            raise self._failure() from error
+        has_moved = await self._leader.wait_for_move(tried, self._pause_s)
+        self._pause_s = _MIN_BACKOFF_S if has_moved else min(self._pause_s * 2, _MAX_BACKOFF_S)
+
+    def _deadline_s(self) -> float:
+        """Returns when to stop waiting for a leader: before the call's own deadline, so that the caller learns why."""
+        wait_s = self._wait_s
+        remaining_s = self._context.time_remaining()
+        if remaining_s is not None:
+            wait_s = min(wait_s, max(0.0, remaining_s * 0.9))
+        return asyncio.get_running_loop().time() + wait_s
+
+    def _failure(self) -> Unavailable:
+        return self._leader.no_leader_error(_NOT_FORWARDED, caller_of(self._context), self._last_failure)
+
+
+class _RepeatableRequests:
+    """The requests of a stream. Only the first is kept, so a caller cannot fill the memory."""
+
+    def __init__(self, first: bytes | None, others: AsyncIterator[bytes]) -> None:
+        self._first = first
+        self._others = others
+        # Cancelling a read would break the caller's stream, so this one outlasts a failed attempt.
+        self._second = asyncio.ensure_future(anext(others, None))
+        #: Whether another attempt can start from the beginning.
+        self.is_repeatable = True
+
+    async def from_start(self) -> AsyncIterator[bytes]:
+        """Yields the requests for one attempt."""
+        if self._first is None:
+            return
+        yield self._first
+        second = await asyncio.shield(self._second)
+        if second is None:
+            return
+        self.is_repeatable = False
+        yield second
+        async for request in self._others:
+            yield request
+
+    def close(self) -> None:
+        """Ends the read that may still wait."""
+        self._second.cancel()
 
 
 class Forwarder:
@@ -66,14 +141,6 @@ class Forwarder:
         self._on_call = on_call
         self._wait_s = wait_s
 
-    def _deadline_s(self, context: _Context) -> float:
-        """Returns when to stop waiting for a leader: before the call's own deadline, so that the caller learns why."""
-        wait_s = self._wait_s
-        remaining_s = context.time_remaining()
-        if remaining_s is not None:
-            wait_s = min(wait_s, max(0.0, remaining_s * 0.9))
-        return asyncio.get_running_loop().time() + wait_s
-
     # ---- unary calls ---------------------------------------------------------------------------------
 
     async def unary(self, method: Method, request: bytes, context: _Context, *, local: LocalHandler) -> bytes:
@@ -89,28 +156,15 @@ class Forwarder:
             Unavailable: no leader accepted the call in time, and it had no effect.
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
-        until_s = self._deadline_s(context)
-        pause_s = _MIN_BACKOFF_S
-        last_failure = ""
+        search = _LeaderSearch(self._leader, method, context, self._wait_s)
         while True:
-            found = await self._leader.wait(until_s)
-            if found is None:
-                raise self._leader.no_leader_error(_NOT_FORWARDED, caller_of(context), last_failure)
+            found = await search.find()
             try:
                 if found.here:
                     return await local(request, context)
                 return await self._call_leader(method, found.address, request, context)
             except (LeaderRequired, _RetryableError) as error:
-                # The presumed leader has died, is not ready yet, or has been replaced.
-                _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
-                if not last_failure:  # a migration may have held the call for a while before the election began
-                    until_s = self._deadline_s(context)
-                last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
-                # Always try a new leader once, even if the deadline expired while waiting for the old one.
-                if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
-                    raise self._leader.no_leader_error(_NOT_FORWARDED, caller_of(context), last_failure) from error
-                has_moved = await self._leader.wait_for_move(found, pause_s)
-                pause_s = _MIN_BACKOFF_S if has_moved else min(pause_s * 2, _MAX_BACKOFF_S)
+                await search.back_off(found, error)
 
     async def _call_leader(self, method: Method, address: str, request: bytes, context: _Context) -> bytes:
         self._on_call(method.path)
@@ -135,25 +189,47 @@ class Forwarder:
 
     # ---- streams -------------------------------------------------------------------------------------
 
-    async def stream(self, method: Method, requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-        """Proxies a stream to the leader.
+    async def stream(
+        self, method: Method, requests: AsyncIterator[bytes], context: _Context, *, local: LocalStreamHandler
+    ) -> AsyncGenerator[bytes]:
+        """Works like `unary` for a stream. It is retried only while nothing but its first request has been passed on.
 
         Raises:
-            Unavailable: there is no leader or it has changed, and the call had no effect.
+            Unavailable: no leader accepted the call in time and it had no effect, or a read was interrupted.
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
-        until_s = self._deadline_s(context)
-        found = await self._leader.wait(until_s)
-        if found is None:
-            raise self._leader.no_leader_error(_NOT_FORWARDED, caller_of(context))
-        if found.here:
-            raise Unavailable(_NOT_FORWARDED, "this manager has just become the leader", "try again")
+        # If a refusal overtakes the caller's first request, gRPC reports an internal error to it instead.
+        first = await anext(requests, None)
+        search = _LeaderSearch(self._leader, method, context, self._wait_s)
+        with closing(_RepeatableRequests(first, requests)) as repeatable:
+            while True:
+                found = await search.find()
+                if found.here:
+                    await local(repeatable.from_start(), context)
+                    return
+                responses = self._stream_to_leader(method, found.address, repeatable.from_start(), context)
+                try:
+                    async with aclosing(responses):
+                        async for response in responses:
+                            repeatable.is_repeatable = False
+                            yield response
+                except _RetryableError as error:
+                    if not repeatable.is_repeatable:
+                        why = "the leader is changing; nothing was done"
+                        raise Unavailable(_NOT_FORWARDED, why, "try again") from error
+                    await search.back_off(found, error)
+                else:
+                    return
+
+    async def _stream_to_leader(
+        self, method: Method, address: str, requests: AsyncIterator[bytes], context: _Context
+    ) -> AsyncGenerator[bytes]:
         self._on_call(method.path)
-        call = self._channels.get(parse_address(found.address)).stream_stream(method.path, None, None)(
+        call = self._channels.get(parse_address(address)).stream_stream(method.path, None, None)(
             requests, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
         )
         # A frozen or partitioned leader leaves the stream open and silent.
-        moved = asyncio.create_task(self._leader.wait_until_replaced(found.address), name="leader-moved")
+        moved = asyncio.create_task(self._leader.wait_until_replaced(address), name="leader-moved")
         moved.add_done_callback(lambda _: call.cancel())
         try:
             async for response in call:
@@ -163,18 +239,13 @@ class Forwarder:
             is_cancelled_by_caller = task is not None and task.cancelling()
             if is_cancelled_by_caller or not moved.done():
                 raise
-            what = f"lost contact with the leader at {found.address}"
+            what = f"lost contact with the leader at {address}"
             reason = "another manager has taken over"
             if not method.writes:
                 raise Unavailable(what, reason, "repeat the command") from None
             raise OutcomeUnknown(what, reason, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
-            try:
-                self._raise_call_error(method, found.address, error)
-            except _RetryableError as retryable:
-                raise Unavailable(
-                    _NOT_FORWARDED, "the leader is changing; nothing was done", "try again"
-                ) from retryable
+            self._raise_call_error(method, address, error)
         finally:
             moved.cancel()
             call.cancel()

@@ -7,18 +7,19 @@ original caller and the decoded request.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Any
 
 import grpc
 import grpc.aio
 
 from orch_manager.errors import LeaderRequired
-from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
+from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder, LocalStreamHandler
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.leader_check import LeaderCheck
 from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.method_access import Method, ServedBy, method_at
-from orch_rpc.servers import Interceptor, with_behaviour
+from orch_rpc.servers import END_OF_STREAM, Interceptor, as_coroutine, with_behaviour
 
 _Context = Any
 
@@ -53,7 +54,7 @@ class ForwardingInterceptor(Interceptor):
             # Never forward a call twice, or it could loop between two managers.
             return local if _streams(local) and self._leader.is_local else _leader_only(local, self._leader)
         if _streams(local):
-            return local if self._leader.is_local else self._forwarded_stream(method)
+            return local if self._leader.is_local else self._forwarded_stream(local, method)
         return self._unary(local, method) if self._leader.is_local else self._forwarded_unary(local, method)
 
     def _unary(self, local: Any, method: Method) -> Any:
@@ -73,10 +74,12 @@ class ForwardingInterceptor(Interceptor):
 
         return grpc.unary_unary_rpc_method_handler(handle)
 
-    def _forwarded_stream(self, method: Method) -> Any:
+    def _forwarded_stream(self, local: Any, method: Method) -> Any:
         async def handle(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            async for response in self._forwarder.stream(method, requests, context):
-                yield response
+            responses = self._forwarder.stream(method, requests, context, local=_as_byte_stream(local))
+            async with aclosing(responses):
+                async for response in responses:
+                    yield response
 
         return grpc.stream_stream_rpc_method_handler(handle)
 
@@ -90,6 +93,37 @@ def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
         reply = await local.unary_unary(local.request_deserializer(request), context)
         serialised: bytes = local.response_serializer(reply)
         return serialised
+
+    return handle
+
+
+class _DecodingContext:
+    """Lets a local handler read and write its messages on a call that was accepted for forwarding, as bytes."""
+
+    def __init__(self, local: Any, requests: AsyncIterator[bytes], context: _Context) -> None:
+        self._local = local
+        self._context = context
+        self.requests = (local.request_deserializer(request) async for request in requests)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    async def read(self) -> Any:
+        """Returns the next request, or `END_OF_STREAM`."""
+        return await anext(self.requests, END_OF_STREAM)
+
+    async def write(self, response: Any) -> None:
+        """Sends a response."""
+        await self._context.write(self._local.response_serializer(response))
+
+
+def _as_byte_stream(local: Any) -> LocalStreamHandler:
+    async def handle(requests: AsyncIterator[bytes], context: _Context) -> None:
+        decoding = _DecodingContext(local, requests, context)
+        if local.request_streaming:
+            await as_coroutine(local.stream_stream)(decoding.requests, decoding)
+        else:
+            await as_coroutine(local.unary_stream)(await decoding.read(), decoding)
 
     return handle
 
@@ -110,7 +144,8 @@ def _leader_only(local: Any, leader: LeaderTracker) -> Any:
             context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))
             raise
 
-    async def handle_stream(_requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
+    async def handle_stream(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
+        await anext(requests, None)  # a refusal that overtakes it would arrive as an internal error
         await refuse(context)
         yield b""  # never reached, but it makes this a generator
 

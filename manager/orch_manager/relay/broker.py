@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 import grpc.aio
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
-from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
@@ -19,6 +18,7 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
+from orch_rpc.servers import END_OF_STREAM
 from orch_support import loggers
 from orch_support.fair_share import FairSlots
 

@@ -37,7 +37,7 @@ def transferred(kind: str, *calls: list[RelayOutput | OrchError]) -> list[str]:
 @pytest.mark.parametrize(
     "first",
     [
-        [Unavailable("this manager has just become the leader")],
+        [Unavailable("there has been no leader for 5 s")],
         [Internal("Internal error from Core")],
         [STOPPING, LOST],
     ],

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
@@ -17,14 +18,17 @@ from orch_etcd.quorum import EtcdQuorum
 from orch_manager.clock import SystemClock
 from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
+from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_raft.quorum import MajorityQuorum
 from orch_rpc.addresses import Address
 from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
 from orch_rpc.method_access import METHODS
+from orch_rpc.servers import END_OF_STREAM, ErrorInterceptor
 
 WRITE = METHODS["/orch.v1.Control/Create"]
 READ = METHODS["/orch.v1.Control/PlanStack"]
+STREAM = METHODS["/orch.v1.Control/SendToNode"]
 Behaviour = Callable[[bytes, Any], Awaitable[bytes]]
 
 
@@ -76,9 +80,14 @@ class Context:
 
 
 async def serve(handler: Behaviour) -> tuple[grpc.aio.Server, str]:
+    async def answer_each(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+        async for request in requests:
+            yield await handler(request, context)
+
     server = grpc.aio.server()
     handlers = {"Create": handler, "PlanStack": handler}
     created = {name: grpc.unary_unary_rpc_method_handler(handler) for name, handler in handlers.items()}
+    created["SendToNode"] = grpc.stream_stream_rpc_method_handler(answer_each)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("orch.v1.Control", created),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -91,7 +100,7 @@ class ForwardingSetup:
     def __init__(self, *addresses: str, wait_s: float = 20.0) -> None:
         self.engine = Engine(*addresses)
         self.leader = LeaderTracker(self.engine, clock=SystemClock())  # type: ignore[arg-type]
-        self._forwarder = Forwarder(self.leader, Channels(), wait_s=wait_s)  # type: ignore[arg-type]
+        self.forwarder = Forwarder(self.leader, Channels(), wait_s=wait_s)  # type: ignore[arg-type]
 
     def leads(self, raft_id: int | None) -> None:
         self.engine.leader_id = raft_id
@@ -101,7 +110,28 @@ class ForwardingSetup:
         async def local(_request: bytes, _context: Any) -> bytes:
             return b"here"
 
-        return await self._forwarder.unary(method, b"request", Context(), local=local)
+        return await self.forwarder.unary(method, b"request", Context(), local=local)
+
+    async def converse(self) -> list[bytes]:
+        """Sends three requests in one stream, each after the previous answer, and returns the answers."""
+        answers: list[bytes] = []
+        is_answered = asyncio.Event()
+
+        async def send() -> AsyncIterator[bytes]:
+            for request in (b"1", b"2", b"3"):
+                is_answered.clear()
+                yield request
+                await is_answered.wait()
+
+        async def local(requests: AsyncIterator[bytes], _context: Any) -> None:
+            async for request in requests:
+                answers.append(b"here " + request)
+                is_answered.set()
+
+        async for answer in self.forwarder.stream(STREAM, send(), Context(), local=local):
+            answers.append(answer)
+            is_answered.set()
+        return answers
 
 
 def run(scenario: Callable[[], Awaitable[None]]) -> None:
@@ -166,6 +196,73 @@ def test_rejected_call_is_retried_on_new_leader() -> None:
         await asyncio.sleep(0.05)
         scene.leads(1)
         assert await asking == b"here"
+        await server.stop(None)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("elected", "name"), [(1, b"here"), (4, b"there")])
+@pytest.mark.parametrize("presumed", [None, 2, 3], ids=["none", "dead", "deposed"])
+def test_a_stream_waits_for_the_election(presumed: int | None, elected: int, name: bytes) -> None:
+    """The new leader gets every request once, also if it is the manager that was to forward them."""
+
+    async def reject(_request: bytes, context: Any) -> bytes:
+        await context.abort(grpc.StatusCode.UNAVAILABLE, LeaderRequired("no").to_details(), ((NOT_LEADER_KEY, "1"),))
+        return b""
+
+    async def answer(request: bytes, _context: Any) -> bytes:
+        return b"there " + request
+
+    async def scenario() -> None:
+        deposed, deposed_address = await serve(reject)
+        successor, successor_address = await serve(answer)
+        scene = ForwardingSetup("127.0.0.1:1", deposed_address, successor_address)
+        scene.leads(presumed)
+        asyncio.get_running_loop().call_later(0.1, scene.leads, elected)
+        assert await scene.converse() == [name + b" 1", name + b" 2", name + b" 3"]
+        await deposed.stop(None)
+        await successor.stop(None)
+
+    run(scenario)
+
+
+async def _reads_and_writes(_requests: object, context: Any) -> None:
+    while (request := await context.read()) is not END_OF_STREAM:
+        await context.write(request.upper())
+
+
+async def _iterates(requests: AsyncIterator[str], _context: Any) -> AsyncIterator[str]:
+    async for request in requests:
+        yield request.upper()
+
+
+async def _has_one_request(request: str, _context: Any) -> AsyncIterator[str]:
+    yield request.upper()
+
+
+@pytest.mark.parametrize(
+    ("handler", "answers"),
+    [
+        (grpc.stream_stream_rpc_method_handler(_reads_and_writes, bytes.decode, str.encode), [b"A", b"B"]),
+        (grpc.stream_stream_rpc_method_handler(_iterates, bytes.decode, str.encode), [b"A", b"B"]),
+        (grpc.unary_stream_rpc_method_handler(_has_one_request, bytes.decode, str.encode), [b"A"]),
+    ],
+)
+def test_a_new_leader_serves_the_streams_that_have_waited_for_it(handler: Any, answers: list[bytes]) -> None:
+    """Each kind of handler gets decoded messages, although the call was accepted for forwarding."""
+
+    async def scenario() -> None:
+        scene = ForwardingSetup()
+        server = grpc.aio.server(
+            interceptors=[ErrorInterceptor(), ForwardingInterceptor(scene.leader, scene.forwarder, Mock())]
+        )
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("orch.v1.Control", {"Exec": handler})])
+        port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        asyncio.get_running_loop().call_later(0.2, scene.leads, 1)
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call: Any = channel.stream_stream("/orch.v1.Control/Exec", None, None)(iter([b"a", b"b"][: len(answers)]))
+            assert [answer async for answer in call] == answers
         await server.stop(None)
 
     run(scenario)

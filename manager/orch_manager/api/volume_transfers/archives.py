@@ -9,7 +9,6 @@ from typing import Any
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.transfer import FORCE_ADVICE, Transfer
-from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     SUPERSEDED,
@@ -27,6 +26,7 @@ from orch_rpc.errors import (
     FailedPrecondition,
     NotFound,
 )
+from orch_rpc.servers import END_OF_STREAM
 
 
 class Export(Transfer):

@@ -17,7 +17,6 @@ from orch_manager.api.volume_transfers.shutdowns import hand_over_volumes
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
-from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.standbys.locks import SnapshotLocks
@@ -28,6 +27,7 @@ from orch_rpc.errors import (
     InvalidArgument,
     OrchError,
 )
+from orch_rpc.servers import END_OF_STREAM
 
 _HANG_UP_S: Final = 5.0
 _KINDS: Final[Mapping[int, type[Transfer]]] = {
