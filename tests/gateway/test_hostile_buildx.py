@@ -7,7 +7,7 @@ import itertools
 import secrets
 import subprocess
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -61,7 +61,18 @@ class FakeBuildx:
             writer.write(chunk)
             await writer.drain()
 
-        return tunnels.Tunnel(lambda: reader.read(65536), write, self.directory)
+        return tunnels.Tunnel(lambda: reader.read(65536), write)
+
+    async def connect(self) -> None:
+        """Opens the control connection. grpcio cannot adopt it, so the bytes are copied to a socket."""
+        tunnel = await self.upgrade("/grpc")
+
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with suppress(asyncio.CancelledError):  # asyncio would log it
+                await tunnels.copy(tunnel, reader, writer)
+
+        self.cleanup.callback((await asyncio.start_unix_server(forward, self.directory / "s")).close)
+        self.channel = await self.cleanup.enter_async_context(grpc.aio.insecure_channel(f"unix:{self.directory}/s"))
 
     def call(self, method: str, request: Any, ref: str = "") -> Any:
         metadata = [("buildkit-controlapi-buildid", ref)]
@@ -101,7 +112,7 @@ class FakeBuildx:
         ref = secrets.token_hex(8)
         method = grpc.stream_stream_rpc_method_handler(diff_copy, Packet.FromString, Packet.SerializeToString)
         handler = grpc.method_handlers_generic_handler("moby.filesync.v1.FileSync", {"DiffCopy": method})
-        serving = asyncio.create_task(tunnels.serve(await self.upgrade("/session", ref), [handler]))
+        serving = asyncio.create_task(tunnels.serve(await self.upgrade("/session", ref), [handler], self.directory))
         job = self.call(f"{CONTROL}Solve", buildkit.SolveRequest(ref=ref, session=ref, exporter="moby"))
         try:
             request = buildkit.FrontendSolveRequest(frontend="dockerfile.v0", frontend_opt=options)
@@ -119,7 +130,7 @@ def attack(playground: Playground, api: ApiClient, tmp_path_factory: pytest.Temp
     async def connected(scenario: Callable[[FakeBuildx], Awaitable[None]]) -> None:
         async with asyncio.timeout(COMMAND_TIMEOUT_S), AsyncExitStack() as cleanup:
             client = FakeBuildx(api, tmp_path_factory.mktemp("x"), cleanup)
-            client.channel, _ = await cleanup.enter_async_context(tunnels.channel_to(await client.upgrade("/grpc")))
+            await client.connect()
             await scenario(client)
 
     def run(scenario: Callable[[FakeBuildx], Awaitable[None]]) -> None:

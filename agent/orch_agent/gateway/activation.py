@@ -16,9 +16,14 @@ from orch_model.gateway_listeners import GatewayListener, send_listener
 from orch_support import loggers
 
 log = loggers.get("gateway")
-#: These settings save memory. Without them, aiohttp loads the public root certificates and each gRPC thread gets its
-#: own heap.
-_ENVIRONMENT = {"SSL_CERT_FILE": os.devnull, "MALLOC_ARENA_MAX": "1"}
+_ENVIRONMENT = {
+    # These save memory. Without them, aiohttp loads the public root certificates and each gRPC thread gets a heap.
+    "SSL_CERT_FILE": os.devnull,
+    "MALLOC_ARENA_MAX": "1",
+    # Without these, the buffers of an upload go back to the kernel after each chunk: 25,000 page faults for 45 MB.
+    "MALLOC_MMAP_THRESHOLD_": str(1 << 20),
+    "MALLOC_TRIM_THRESHOLD_": str(4 << 20),
+}
 _SEND_RETRY_S = 0.05
 
 

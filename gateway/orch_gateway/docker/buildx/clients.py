@@ -11,6 +11,7 @@ from aiohttp import web
 
 from orch import AlreadyExists, Principal
 from orch_gateway.docker.buildx import tunnels
+from orch_gateway.docker.buildx.channel import Channel
 from orch_gateway.docker.buildx.limits import ClientLimits, waiting_for
 from orch_gateway.docker.buildx.session import BuildxSession
 from orch_gateway.docker.routing import ApiRequest
@@ -57,16 +58,16 @@ class BuildxClient:
             AlreadyExists: the client has a session with that ID.
         """
         session_id = headers.get("x-docker-expose-session-uuid", "")
-        async with tunnels.channel_to(tunnel) as (channel, connected):
-            if session_id in self._sessions:
-                raise AlreadyExists("cannot open a session", "its ID is in use")
-            self._sessions[session_id] = BuildxSession(channel, headers.get("x-docker-expose-session-sharedkey", ""))
-            try:
-                async with self._session_opened:
-                    self._session_opened.notify_all()
-                await connected
-            finally:
-                del self._sessions[session_id]
+        if session_id in self._sessions:
+            raise AlreadyExists("cannot open a session", "its ID is in use")
+        channel = Channel(tunnel)
+        self._sessions[session_id] = BuildxSession(channel, headers.get("x-docker-expose-session-sharedkey", ""))
+        try:
+            async with self._session_opened:
+                self._session_opened.notify_all()
+            await channel.run()
+        finally:
+            del self._sessions[session_id]
 
     async def session(self, session_id: str) -> BuildxSession:
         """Returns a session. Its connection may arrive after the build's."""

@@ -199,7 +199,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         async def write(data: bytes) -> None:
             await context.write(buildkit.BytesMessage(data=data))
 
-        await self._client.hold_session(_headers(context), Tunnel(read, write, self._backend.run_dir))
+        await self._client.hold_session(_headers(context), Tunnel(read, write))
 
     async def _disk_usage(self, request: buildkit.DiskUsageRequest, _context: _Context) -> buildkit.DiskUsageResponse:
         if any(request.filter) or request.age_limit:

@@ -24,7 +24,11 @@ async def open_control(request: ApiRequest) -> web.StreamResponse:
     client = buildx_client(request)
     with client.noting_pushes() as pushed:
         handlers = [Control(request.backend, client, pushed)]
-        return await hijack(request, lambda connection: tunnels.serve(_tunnel(request, connection), handlers), tty=True)
+
+        async def serve(connection: HijackedConnection) -> None:
+            await tunnels.serve(_tunnel(connection), handlers, request.backend.run_dir)
+
+        return await hijack(request, serve, tty=True)
 
 
 async def open_session(request: ApiRequest) -> web.StreamResponse:
@@ -32,14 +36,14 @@ async def open_session(request: ApiRequest) -> web.StreamResponse:
     client = buildx_client(request)
 
     async def hold(connection: HijackedConnection) -> None:
-        await client.hold_session(request.http.headers, _tunnel(request, connection))
+        await client.hold_session(request.http.headers, _tunnel(connection))
 
     with client.limits.calls.holding(1):
         return await hijack(request, hold, tty=True)
 
 
-def _tunnel(request: ApiRequest, connection: HijackedConnection) -> tunnels.Tunnel:
-    return tunnels.Tunnel(connection.read, partial(connection.write, FrameKind.STDOUT), request.backend.run_dir)
+def _tunnel(connection: HijackedConnection) -> tunnels.Tunnel:
+    return tunnels.Tunnel(connection.read, partial(connection.write, FrameKind.STDOUT))
 
 
 ROUTES: Final = (

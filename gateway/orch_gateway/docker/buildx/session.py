@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager
 from typing import Any, Final
 from urllib.parse import quote_plus, urlsplit
 
 import grpc
+from google.protobuf.message import Message
 
 from orch import FailedPrecondition
+from orch_gateway.docker.buildx.channel import Call, CallFailed, Channel
 from orch_gateway.docker.buildx.limits import waiting_for
 from orch_model.images.registries import DEFAULT_REGISTRY
 from orch_proto import buildkit_pb2 as buildkit
 from orch_proto.node_pb2 import RegistryLogin
-from orch_support.cancellation import CancellationGuard
 
 _ABSENT: Final = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED)
 
@@ -24,12 +25,9 @@ _ABSENT: Final = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED)
 def client_errors(what: str) -> Iterator[None]:
     """Turns the failure of a call to the client into an `OrchError`."""
     try:
-        with CancellationGuard():
-            yield
-    except grpc.aio.AioRpcError as error:
-        raise FailedPrecondition(f"cannot get {what} from buildx", error.details() or error.code().name) from error
-    except asyncio.InvalidStateError as error:  # a write to a call that has ended
-        raise FailedPrecondition(f"cannot get {what} from buildx", "it has ended the transfer") from error
+        yield
+    except CallFailed as error:
+        raise FailedPrecondition(f"cannot get {what} from buildx", str(error)) from error
 
 
 class BuildxSession:
@@ -40,32 +38,31 @@ class BuildxSession:
         shared_key: names the client's machine and the directory of its context, or is empty.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, shared_key: str) -> None:
+    def __init__(self, channel: Channel, shared_key: str) -> None:
         self._channel = channel
         self.shared_key = shared_key
 
-    def diff_copy(self, directory: str, *, paths: Sequence[str] = (), excluded: Sequence[str] = ()) -> Any:
+    def diff_copy(
+        self, directory: str, *, paths: Sequence[str] = (), excluded: Sequence[str] = ()
+    ) -> Call[buildkit.Packet]:
         """Starts the transfer of a directory, or of some paths in it. The client resolves links in those paths."""
         metadata = []
         for key, values in (("dir-name", [directory]), ("followpaths", paths), ("exclude-patterns", excluded)):
             metadata.append((f"{key}-encoded", "1"))
             metadata += [(key, quote_plus(value)) for value in values]
-        return self._stream("/moby.filesync.v1.FileSync/DiffCopy", buildkit.Packet)(metadata=metadata)
+        return self._channel.call("/moby.filesync.v1.FileSync/DiffCopy", buildkit.Packet, metadata)
 
     async def upload(self, url: str) -> AsyncGenerator[bytes]:
         """Yields the client's standard input, which it has offered under a URL. It can be read only once."""
         metadata = [("urlpath", quote_plus(urlsplit(url).path, safe="/"))]
-        call = self._stream("/moby.upload.v1.Upload/Pull", buildkit.BytesMessage)(metadata=metadata)
-        try:
+        with closing(self._channel.call("/moby.upload.v1.Upload/Pull", buildkit.BytesMessage, metadata)) as call:
             while True:
                 with client_errors("the build context"):
                     async with waiting_for("the build context"):
                         message = await call.read()
-                if not isinstance(message, buildkit.BytesMessage):
+                if message is None:
                     return
                 yield message.data
-        finally:
-            call.cancel()
 
     async def secret(self, name: str) -> bytes | None:
         """Returns a secret, if the client has it."""
@@ -92,38 +89,32 @@ class BuildxSession:
 
     async def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
         """Sends requests to an SSH agent, and yields its answers."""
-        connect = self._stream("/moby.sshforward.v1.SSH/ForwardAgent", buildkit.BytesMessage)
-        with client_errors(f"the SSH agent {name}"):
-            call = connect(metadata=[("buildkit.ssh.id", quote_plus(name))])
+        metadata = [("buildkit.ssh.id", quote_plus(name))]
+        call = self._channel.call("/moby.sshforward.v1.SSH/ForwardAgent", buildkit.BytesMessage, metadata)
 
         async def send() -> None:
-            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # reading reports why the call has ended
-                async for data in requests:
-                    await call.write(buildkit.BytesMessage(data=data))
+            async for data in requests:
+                await call.write(buildkit.BytesMessage(data=data))
 
         sending = asyncio.create_task(send())
         try:
             with client_errors(f"the SSH agent {name}"):
-                async for message in call:
+                while (message := await call.read()) is not None:
                     yield message.data
         finally:
             sending.cancel()
-            call.cancel()
-
-    def _stream(self, method: str, message: Any) -> Any:
-        return self._channel.stream_stream(method, message.SerializeToString, message.FromString)
+            call.close()
 
     async def _ask(
-        self, what: str, method: str, request: Any, response: Any, absent: Sequence[grpc.StatusCode] = _ABSENT
+        self, what: str, method: str, request: Message, response: Any, absent: Sequence[grpc.StatusCode] = _ABSENT
     ) -> Any:
         """Returns the response, or None if the client lacks what it is asked for."""
-        with client_errors(what):
+        with client_errors(what), closing(self._channel.call(method, response)) as call:
             try:
                 async with waiting_for(what):
-                    return await self._channel.unary_unary(method, None, response.FromString)(
-                        request.SerializeToString()
-                    )
-            except grpc.aio.AioRpcError as error:
-                if error.code() not in absent:
+                    await call.write(request, is_last=True)
+                    return await call.read()
+            except CallFailed as error:
+                if error.code not in absent:
                     raise
         return None

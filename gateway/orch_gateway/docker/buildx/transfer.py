@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from orch import FailedPrecondition, InvalidArgument
+from orch_gateway.docker.buildx.channel import Call
 from orch_gateway.docker.buildx.limits import Budget, waiting_for
 from orch_gateway.docker.buildx.session import client_errors
 from orch_model.builds.session import ENTRIES_MAX, RECENT_CHANGE_NS
@@ -39,7 +40,7 @@ class DirectoryTransfer:
         budget: pays for the listing.
     """
 
-    def __init__(self, call: Any, what: str, budget: Budget) -> None:
+    def __init__(self, call: Call[Packet], what: str, budget: Budget) -> None:
         self._call = call
         self._what = what
         self._budget = budget
@@ -75,8 +76,7 @@ class DirectoryTransfer:
         """Yields the content of files in order, with an empty chunk after each, and ends the transfer."""
         for batch in self._batches(positions):
             async with self._exchanging():
-                for number in batch:
-                    await self._call.write(Packet(type=Packet.PACKET_REQ, id=number))
+                await self._call.write(*(Packet(type=Packet.PACKET_REQ, id=number) for number in batch))
             chunks = _OrderedChunks(batch, self._what)
             while not chunks.is_complete:
                 async with self._exchanging():
@@ -90,7 +90,7 @@ class DirectoryTransfer:
 
     def close(self) -> None:
         """Ends the call and frees the listing."""
-        self._call.cancel()
+        self._call.close()
         self._budget.give_back(self._taken_bytes)
         self._taken_bytes = 0
         self.entries, self._ids = [], []
@@ -119,10 +119,10 @@ class DirectoryTransfer:
 
     async def _read(self, kind: int) -> Packet:
         packet = await self._call.read()
-        if isinstance(packet, Packet) and packet.type == kind:
+        if packet is not None and packet.type == kind:
             return packet
         why = "it has broken off the transfer"
-        if isinstance(packet, Packet) and packet.type == Packet.PACKET_ERR:
+        if packet is not None and packet.type == Packet.PACKET_ERR:
             why = packet.data.decode(errors="replace")
         raise FailedPrecondition(f"cannot get {self._what} from buildx", why)
 

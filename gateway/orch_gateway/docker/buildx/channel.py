@@ -1,0 +1,222 @@
+"""Makes gRPC calls to a client that serves them on the connection which it has opened.
+
+It uses h2 instead of grpcio, because a build context has several messages for each file. See decision 107.
+Source: gRPC over HTTP2 (PROTOCOL-HTTP2.md in gRPC's repository).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar
+from urllib.parse import unquote
+
+import grpc
+from google.protobuf.message import DecodeError, Message
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import ProtocolError
+from h2.settings import SettingCodes
+
+from orch_gateway.docker.buildx.tunnels import Tunnel, until_first_ends
+
+_Response = TypeVar("_Response", bound=Message)
+#: Precedes each message: whether it is compressed, and its size.
+_PREFIX: Final = struct.Struct(">?I")
+#: The largest message of buildx is a secret of 500 KiB.
+_MESSAGE_BYTES_MAX: Final = 1 << 20
+#: How much the client may send on a call before anyone reads it.
+_CALL_WINDOW_BYTES: Final = 512 * 1024
+#: A call that nobody reads must not hold up the others.
+_CONNECTION_WINDOW_BYTES: Final = 1 << 30
+#: How much is parsed in one turn of the event loop. It may consist of thousands of empty frames.
+_TURN_BYTES: Final = 32 * 1024
+_CODES: Final = {str(code.value[0]).encode(): code for code in grpc.StatusCode}
+
+
+class CallFailed(Exception):  # noqa: N818
+    """The client has ended a call with an error, has disconnected, or has violated the protocol."""
+
+    def __init__(self, details: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> None:
+        super().__init__(details or code.name)
+        self.code = code
+
+
+class Channel:
+    """An HTTP/2 connection over a tunnel. Calls make progress while `run` runs."""
+
+    def __init__(self, tunnel: Tunnel) -> None:
+        self._tunnel = tunnel
+        self.connection = H2Connection(H2Configuration(client_side=True))
+        self.connection.initiate_connection()
+        self.connection.update_settings(
+            {SettingCodes.INITIAL_WINDOW_SIZE: _CALL_WINDOW_BYTES, SettingCodes.ENABLE_PUSH: 0}
+        )
+        self.connection.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
+        #: The calls that have not ended, by stream ID.
+        self.calls: dict[int, Call[Any]] = {}
+        #: Set when the connection may have something to send.
+        self.has_output = asyncio.Event()
+        #: Cleared while the client is slow to read.
+        self.is_drained = asyncio.Event()
+        self._is_closed = False
+
+    async def run(self) -> None:
+        """Returns when the client disconnects or violates HTTP/2, and fails the calls that are left."""
+        self.has_output.set()
+        try:
+            await until_first_ends(self._send(), self._receive())
+        finally:
+            self._is_closed = True
+            self.is_drained.set()
+            for call in list(self.calls.values()):
+                call.end(CallFailed("it has disconnected"))
+
+    def call(self, method: str, response: type[_Response], metadata: Sequence[tuple[str, str]] = ()) -> Call[_Response]:
+        """Starts a call, which the caller must close. If it cannot start, reading it says why."""
+        headers = [(":method", "POST"), (":scheme", "http"), (":path", method), (":authority", "localhost")]
+        headers += [("te", "trailers"), ("content-type", "application/grpc"), *metadata]
+        call = Call(self, self.connection.get_next_available_stream_id(), response)
+        try:
+            if self._is_closed:
+                call.end(CallFailed("it has disconnected"))
+            else:
+                self.connection.send_headers(call.stream_id, headers)
+                self.calls[call.stream_id] = call
+                self.has_output.set()
+        except ProtocolError:
+            call.end(CallFailed("it accepts no more calls"))
+        return call
+
+    async def _send(self) -> None:
+        while True:
+            self.is_drained.set()
+            await self.has_output.wait()
+            self.has_output.clear()
+            if data := self.connection.data_to_send():
+                self.is_drained.clear()
+                await self._tunnel.write(data)
+
+    async def _receive(self) -> None:
+        with suppress(ProtocolError):
+            while data := await self._tunnel.read():
+                for start in range(0, len(data), _TURN_BYTES):
+                    for event in self.connection.receive_data(data[start : start + _TURN_BYTES]):
+                        self._dispatch(event)
+                    self.has_output.set()
+                    await asyncio.sleep(0)
+                    await self.is_drained.wait()  # or the answers to its pings would pile up
+
+    def _dispatch(self, event: events.Event) -> None:
+        if isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
+            for call in self.calls.values():
+                call.may_send.set()
+        elif (stream_id := getattr(event, "stream_id", 0)) in self.calls:
+            self.calls[stream_id].receive(event)
+
+
+class Call(Generic[_Response]):
+    """A call with a stream of messages in each direction. One task may read it while another writes."""
+
+    def __init__(self, channel: Channel, stream_id: int, response: type[_Response]) -> None:
+        self.stream_id = stream_id
+        #: Set when the client may have made room for more.
+        self.may_send = asyncio.Event()
+        self._channel = channel
+        self._response = response
+        self._received = bytearray()
+        self._unacknowledged_bytes = 0
+        self._has_news = asyncio.Event()
+        self._headers: dict[bytes, bytes] = {}
+        self._has_ended = False
+        self._failure: CallFailed | None = None
+
+    async def read(self) -> _Response | None:
+        """Returns the next message, or None if the call has succeeded. Raises `CallFailed` otherwise."""
+        while (message := self._take_message()) is None:
+            if self._failure:
+                raise self._failure
+            if self._has_ended:
+                return None
+            self._acknowledge()  # only now, so that a call holds at most one message and one window
+            self._has_news.clear()
+            await self._has_news.wait()
+        return message
+
+    async def write(self, *messages: Message, is_last: bool = False) -> None:
+        """Sends messages, and waits if the client is slow. If the call has ended, `read` says why."""
+        encoded = [message.SerializeToString() for message in messages]
+        data = b"".join(_PREFIX.pack(False, len(each)) + each for each in encoded)  # noqa: FBT003 -- a field
+        connection = self._channel.connection
+        with suppress(ProtocolError):
+            while data:
+                await self._channel.is_drained.wait()
+                if self._has_ended:
+                    return
+                size = min(connection.local_flow_control_window(self.stream_id), connection.max_outbound_frame_size)
+                if size > 0:
+                    connection.send_data(self.stream_id, data[:size], end_stream=is_last and len(data) <= size)
+                    data = data[size:]
+                    self._channel.has_output.set()
+                else:
+                    self.may_send.clear()
+                    await self.may_send.wait()
+
+    def close(self) -> None:
+        """Ends the call, and drops what has not been read."""
+        self.end(CallFailed("the call was cancelled", grpc.StatusCode.CANCELLED))
+        self._received.clear()
+
+    def receive(self, event: events.Event) -> None:
+        """Takes an event of this call's stream."""
+        match event:
+            case events.DataReceived():
+                self._received += event.data
+                self._unacknowledged_bytes += event.flow_controlled_length
+                self._has_news.set()
+            case events.ResponseReceived() | events.TrailersReceived():
+                self._headers = dict(event.headers)
+            case events.StreamEnded():
+                code = _CODES.get(self._headers.get(b"grpc-status", b""), grpc.StatusCode.UNKNOWN)
+                details = unquote(self._headers.get(b"grpc-message", b""))
+                self.end(None if code is grpc.StatusCode.OK else CallFailed(details, code))
+            case events.StreamReset():
+                self.end(CallFailed("it has ended the transfer"))
+
+    def end(self, failure: CallFailed | None) -> None:
+        """Frees the stream. The first outcome counts, and `read` gives it after the messages that have arrived."""
+        if self._has_ended:
+            return
+        self._has_ended, self._failure = True, failure
+        self._has_news.set()
+        self.may_send.set()
+        if self._channel.calls.pop(self.stream_id, None):
+            with suppress(ProtocolError):  # both sides have closed it already
+                self._channel.connection.reset_stream(self.stream_id, ErrorCodes.CANCEL)
+            self._acknowledge()
+
+    def _acknowledge(self) -> None:
+        with suppress(ProtocolError):
+            self._channel.connection.acknowledge_received_data(self._unacknowledged_bytes, self.stream_id)
+        self._unacknowledged_bytes = 0
+        self._channel.has_output.set()
+
+    def _take_message(self) -> _Response | None:
+        if len(self._received) < _PREFIX.size:
+            return None
+        is_compressed, size_bytes = _PREFIX.unpack_from(self._received)
+        if is_compressed or size_bytes > _MESSAGE_BYTES_MAX:
+            raise CallFailed(f"its message is compressed, or larger than {_MESSAGE_BYTES_MAX} bytes")
+        end = _PREFIX.size + size_bytes
+        if len(self._received) < end:
+            return None
+        try:
+            message = self._response.FromString(bytes(self._received[_PREFIX.size : end]))
+        except DecodeError as error:
+            raise CallFailed("its message is malformed") from error
+        del self._received[:end]
+        return message
