@@ -9,6 +9,7 @@ Source: overlayfs documentation, "Upper and Lower" and "whiteouts and opaque dir
 
 import contextlib
 import errno
+import io
 import os
 import posixpath
 import stat
@@ -29,8 +30,9 @@ from orch_images.layers.safe_path import (
     opened_entry,
 )
 from orch_kernel.mounts import RESOLVE_NO_SYMLINKS
-from orch_kernel.untrusted_files import open_confined
+from orch_kernel.untrusted_files import reopen_confined
 
+_STAT_BLOCK_BYTES = 512  # the unit of st_blocks
 _LINKS_MAX = 40  # the kernel's limit on links in one path
 #: The limit on the total number of components in a path's link targets. Each one costs a lookup per archive entry.
 _LINK_STEPS_MAX = 512
@@ -81,7 +83,7 @@ class Node:
             raise PathProblem(f"{self.path} is not a regular file; check the path")
         with self.layer() as root:
             top = root.directory((), create=False)
-            return os.fdopen(open_confined(top, self.path, resolve=RESOLVE_NO_SYMLINKS), "rb", buffering=0)
+            return os.fdopen(reopen_confined(top, self.path, resolve=RESOLVE_NO_SYMLINKS), "rb", buffering=0)
 
 
 class MergedTree:
@@ -299,6 +301,10 @@ class LayerWriter:
         if node.is_special:
             return
         path, present = self._place(path, attributes)
+        if node.is_directory and not present:
+            with self._root() as root:
+                copy_attributes(root.directory(_parts(path), create=True), node, attributes)
+            return
         if node.is_directory:
             present = self.tree.lookup(path)  # Unlike `_place`, this accepts a link to a directory.
             if present and not present.is_directory:
@@ -356,8 +362,10 @@ class LayerWriter:
         """Creates the parent of `path`. Returns the path with its parent resolved, and any existing node there."""
         directory, _, name = path.rpartition("/")
         if self._last is None or self._last[0] != directory:
-            parent = self.make_directory(directory or "/", Attributes(uid=attributes.uid, gid=attributes.gid))
-            node = self.tree.lookup(parent)
+            node = self.tree.lookup(directory)
+            if not (node and node.is_directory and node.source == self._upper + node.path):
+                parent = self.make_directory(directory or "/", Attributes(uid=attributes.uid, gid=attributes.gid))
+                node = self.tree.lookup(parent)
             assert node is not None, "it was just created"
             self._last = (directory, node)
         parent_node = self._last[1]
@@ -425,8 +433,8 @@ def _create_copy(node: Node, parent: int, name: str) -> None:
     elif node.is_symlink:
         os.symlink(os.readlink(node.source), name, dir_fd=parent)  # noqa: PTH115
     elif stat.S_ISREG(node.status.st_mode):
-        with node.open() as source, os.fdopen(os.open(name, NEW_FILE, 0o600, dir_fd=parent), "wb") as target:
-            _copy_content(source.fileno(), target.fileno())
+        with node.open() as source, io.FileIO(os.open(name, NEW_FILE, 0o600, dir_fd=parent), "w") as target:
+            _copy_content(source.fileno(), target.fileno(), node.status)
     else:
         os.mkfifo(name, dir_fd=parent)
 
@@ -454,15 +462,18 @@ def is_opaque(directory: str) -> bool:
         raise
 
 
-def _copy_content(source: int, target: int) -> None:
-    for start, end in _data_ranges(source):
+def _copy_content(source: int, target: int, status: os.stat_result) -> None:
+    has_holes = status.st_blocks * _STAT_BLOCK_BYTES < status.st_size
+    ranges = _data_ranges(source) if has_holes else [(0, status.st_size)]
+    for start, end in ranges:
         position = os.lseek(target, start, os.SEEK_SET)
         while position < end:
             sent = os.sendfile(target, source, position, end - position)
             if not sent:
                 break
             position += sent
-    os.ftruncate(target, os.fstat(source).st_size)
+    if has_holes:
+        os.ftruncate(target, status.st_size)
 
 
 def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
