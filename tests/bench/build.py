@@ -61,6 +61,8 @@ CMD ["sh", "guestbook.py"]
 """
 FILES = 200
 FILE_BYTES = 10_000
+#: In each round of the application. They are short, so a single one is mostly noise.
+WARM_BUILDS = 5
 ORCH = "orch"
 BUILDKIT = "docker build, BuildKit"
 SCENARIOS = ("cold", "warm", "one changed file")
@@ -116,7 +118,8 @@ def main() -> None:
         sys.exit(f"no peer: {reason}")
     directory = Path(tempfile.mkdtemp(prefix="orch-bench-build-", dir="/var/tmp"))
     try:
-        with bench_playground() as playground, dockerd.swarm() as peer:
+        # Without a disk of its own, the node writes to the same file system as dockerd.
+        with bench_playground(0, "--no-disks") as playground, dockerd.swarm() as peer:
             if arguments.only != "application":
                 compare_image(playground, peer, directory, arguments.rounds, arguments.base)
             if arguments.only != "image":
@@ -184,7 +187,7 @@ def compare_application(playground: Playground, peer: dockerd.Docker, directory:
         for name, docker in dockers.items():
             forget_application(docker)
             durations["cold"][name].append(build_application_with(docker, context)[0])
-            durations["warm"][name].append(build_application_with(docker, context)[0])
+            durations["warm"][name] += [build_application_with(docker, context)[0] for _ in range(WARM_BUILDS)]
             with (context / build_application.EDITED).open("a") as file:
                 file.write(f"# {name} {number}\n")
             durations["one changed file"][name].append(build_application_with(docker, context)[0])

@@ -35,11 +35,11 @@ def build_image(playground: Playground) -> None:
 
 
 @contextmanager
-def bench_playground(workers: int = 0, *, with_image: bool = True) -> Iterator[Playground]:
-    """Runs a temporary playground with one manager."""
+def bench_playground(workers: int = 0, *options: str, with_image: bool = True) -> Iterator[Playground]:
+    """Runs a temporary playground with one manager. `options` are for `orch playground up`."""
     with tempfile.TemporaryDirectory() as directory:
         playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory), workers=workers)
-        playground.up()
+        playground.up(*options)
         try:
             if with_image:
                 build_image(playground)
