@@ -187,7 +187,7 @@ class Builder:
                 state = build_stages(job, needed)
                 info = self._export(job, state, dict(labels or {}), names)
                 if publisher:
-                    publisher.publish(log, info, [state, *(job.finished[stage.index] for stage in needed[:-1])])
+                    publisher.publish(log, info, [state, *(job.result_of(stage.index) for stage in needed[:-1])])
             finally:
                 files.remove_tree(scratch)
         return info

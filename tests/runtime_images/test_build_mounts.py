@@ -166,8 +166,11 @@ COPY --from=bad /bin /b
     assert list((store.root / "staging").iterdir()) == []
 
 
-def test_independent_stages_run_in_parallel(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
-    """Two independent stages can each wait for a file that the other writes to a cache."""
+@pytest.mark.parametrize("later_step", ["", "COPY --from=0 /bin/busybox /copy\n"])
+def test_stages_run_in_parallel(
+    builder: DirectoryBuilder, store: ImageStore, context: Context, later_step: str
+) -> None:
+    """Two stages can each wait for a file that the other writes to a cache, even if one uses the other afterwards."""
     wait = (
         "RUN --mount=type=cache,id=meet,target=/m echo x > /m/{0}; "
         "for i in $(seq 200); do test -e /m/{1} && exit 0; sleep 0.1; done; exit 1\n"
@@ -175,7 +178,7 @@ def test_independent_stages_run_in_parallel(builder: DirectoryBuilder, store: Im
     install = 'COPY busybox /bin/busybox\nRUN ["/bin/busybox","--install","-s","/bin"]\n'
     item, two = wait.replace("{0}", "1").replace("{1}", "2"), wait.replace("{0}", "2").replace("{1}", "1")
     last = "FROM scratch\nCOPY --from=0 /bin/busybox /a\nCOPY --from=b /bin/busybox /b\n"
-    info = builder.build_directory(context(f"{item}FROM scratch AS b\n{install}{two}{last}"))
+    info = builder.build_directory(context(f"{item}FROM scratch AS b\n{install}{two}{later_step}{last}"))
     assert paths(store, info) == {"/a", "/b"}
 
 

@@ -5,12 +5,13 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from orch_builder.cache.cache_mounts import CacheMounts
 from orch_builder.containers.runner import Output, RunSettings, StepRunner
-from orch_builder.errors import BuildError
+from orch_builder.errors import BuildError, StageStopped
 from orch_builder.inputs.contexts import BuildContext
 from orch_builder.inputs.secret_files import SecretFiles
 from orch_builder.inputs.sources import SourceTree, context_tree
@@ -92,7 +93,8 @@ class Job:
     #: Receives the name and ID of each image that the build uses by a tag that no registry has given it.
     on_local_base: Callable[[str, str], None] = lambda _name, _image_id: None
     stop: threading.Event = field(default_factory=threading.Event)
-    finished: dict[int, StageState] = field(default_factory=dict)
+    #: The stages that have been started, by index.
+    stages: dict[int, Future[StageState]] = field(default_factory=dict)
     #: Decreasing last-used times for the steps, so that `StepCache` evicts later steps first.
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
     _fetching: threading.Lock = field(default_factory=threading.Lock)
@@ -110,6 +112,16 @@ class Job:
             return expander(word, state.variables, escape=self.plan.dockerfile.escape)
         except ExpansionError as error:
             raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
+
+    def result_of(self, index: int) -> StageState:
+        """Waits for an earlier stage. It was started first, so this cannot deadlock.
+
+        Raises:
+            StageStopped: that stage has failed.
+        """
+        if self.stages[index].exception():
+            raise StageStopped("another build step failed")
+        return self.stages[index].result()
 
     def lower_dirs(self, state: StageState) -> tuple[str, ...]:
         """Returns the directories of a stage's layers, topmost first."""
@@ -183,12 +195,11 @@ class Job:
         name = named_context or name
         earlier = self.plan.earlier(name, stage)
         if earlier:
-            state = self.finished.get(earlier.index)
-            if state is None:
+            if earlier.index not in self.stages:
                 raise BuildError(
                     f"from={name}: the stage {earlier.label} is not built before this one; name it without variables"
                 )
-            chains = state.chain_ids
+            chains = self.result_of(earlier.index).chain_ids
             label = f"the stage {earlier.label}"
         else:
             chains = self.image(name, stage.platform).chain_ids

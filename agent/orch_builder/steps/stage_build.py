@@ -1,4 +1,7 @@
-"""Executes the stages of a build. Steps use the cache where possible, and independent stages run in parallel."""
+"""Executes the stages of a build. Steps use the cache where possible, and stages run in parallel.
+
+A stage waits for another only at the step that uses it.
+"""
 
 import concurrent.futures
 import contextlib
@@ -9,7 +12,7 @@ import os
 import posixpath
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -51,13 +54,12 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
     """
     if len(needed) == 1:
         return _StageBuild(job, needed[0]).run()
-    futures: dict[int, Future[StageState]] = {}
+    futures = job.stages
 
     def build_stage(stage: Stage) -> StageState:
         try:
-            # Dependencies were submitted earlier, so they are running or finished and this cannot deadlock.
-            for index in sorted(job.plan.sources(stage)):
-                job.finished[index] = futures[index].result()
+            if stage.base_index is not None:
+                job.result_of(stage.base_index)
             return _StageBuild(job, stage).run()
         except BaseException:
             job.stop.set()
@@ -114,6 +116,9 @@ class _StageBuild:
         total = 1 + own + sum(item.keyword in _STEP_KEYWORDS for item in triggers)
         number = 1
         for item in (*triggers, *stage.instructions):
+            # Here, so that the step's time does not include the wait. A trigger may name a stage that is not built.
+            for index in self._job.plan.sources_of(item, stage) & self._job.stages.keys():
+                self._job.result_of(index)
             if self._job.stop.is_set():
                 raise StageStopped("another build step failed")
             if item.keyword in _STEP_KEYWORDS or self._job.classic:
@@ -158,7 +163,7 @@ class _StageBuild:
             return StageState(empty), parser.parse_triggers((f"COPY --from={base} / /",), image=base)
         base = named_context or base
         if self._stage.base_index is not None:
-            state = replace(self._job.finished[self._stage.base_index], args={}, sets_cmd=False)
+            state = replace(self._job.result_of(self._stage.base_index), args={}, sets_cmd=False)
         else:
             image = self._job.image(base, self._stage.platform)
             document = self._job.store.document(image)

@@ -87,11 +87,13 @@ class BuildPlan:
         """Returns the indexes of the stages that `stage` directly depends on."""
         found = set() if stage.base_index is None else {stage.base_index}
         for instruction in stage.instructions:
-            for name in (instruction.flags.get("from", ""), *mount_specs.origins(instruction)):
-                source = self.earlier(name, stage)
-                if source:
-                    found.add(source.index)
+            found |= self.sources_of(instruction, stage)
         return found
+
+    def sources_of(self, instruction: Instruction, stage: Stage) -> set[int]:
+        """Returns the indexes of the stages that an instruction of `stage` copies from or mounts."""
+        names = (instruction.flags.get("from", ""), *mount_specs.origins(instruction))
+        return {source.index for name in names if (source := self.earlier(name, stage))}
 
     def earlier(self, name: str, stage: Stage) -> Stage | None:
         """Returns the earlier stage that `from=name` refers to, or None if it refers to an image or context."""
