@@ -25,6 +25,7 @@ def shapes(draw: st.DrawFn) -> Shape:
     is_replicated = replicas != "global"
     idle = route and is_replicated and draw(one_in(3))
     migration: Any = draw(st.sampled_from(["", "", "", "", "job", "one-shot"]))
+    standby = volume and draw(one_in(2))
     return Shape(
         replicas=replicas,
         one_per_node=is_replicated and draw(one_in(6)),
@@ -39,7 +40,8 @@ def shapes(draw: st.DrawFn) -> Shape:
         autoscale=route and is_replicated and draw(one_in(5)),
         idle=idle,
         volume=volume,
-        standby=volume and draw(one_in(2)),
+        standby=standby,
+        failover=standby and draw(one_in(2)),
         secret=draw(one_in(4)),
         pod=pod,
         migration=migration,
@@ -70,6 +72,7 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
     choices += [ops.Maintain(each) for each in (None, ops.Deploy(), ops.RollBackStack(), ops.ChangeLeader())]
     choices += [ops.Maintain(ops.Deploy(), only_site=True)]
     choices += [ops.Maintain(ops.Deploy(program)) for program in ("crashes", "unplaceable")]
+    during_partition = (None, ops.ChangeLeader(), ops.FailOver(), ops.Deploy(hurry=True))
     by_feature = [
         (shape.replicas != "global", [ops.Scale(0), ops.Scale(1), ops.Scale(4)]),
         (shape.canary, [ops.Promote()] * 6),
@@ -79,6 +82,7 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
         (shape.volume and shape.pod, [ops.MoveVolume(2, "logs")] * 6),
         (shape.volume, [ops.RemoveNode(0), ops.RemoveNode(2), ops.GiveUpVolumes()] * 4),
         (shape.standby, [ops.FailOver(), ops.FailOver(outage=True), ops.RestoreNodes()] * 8),
+        (shape.standby, [ops.Partition(seconds, each) for seconds in (30, 120) for each in during_partition] * 3),
         (shape.secret, [ops.RotateSecret()] * 5),
         (shape.port, [ops.ToggleProxyProtocol()] * 2),
         (shape.schedule, [ops.RunJob()] * 8),

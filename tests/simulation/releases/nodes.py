@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
@@ -14,9 +15,12 @@ from orch_agent.assignments import Assignments
 from orch_agent.ingress import desired
 from orch_agent.network.desired_state import LocalNode, published_ports
 from orch_agent.network.route_endpoints import route_endpoints
+from orch_manager.dispatcher.node_liveness import SessionRegistry
+from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state import task_states
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.dispatcher_pb2 import AssignmentSet, ServiceEndpoints
+from orch_proto.dispatcher_pb2 import AssignmentSet, LeaseRequest, ServiceEndpoints
 from orch_proto.node_pb2 import LocalVolume, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Task
 from simulation.agents import Behaviour, SimulatedAgent, _Local
@@ -69,6 +73,8 @@ class Facts:
     broken: list[str] = field(default_factory=list)
     #: Whether the nodes create volumes as subvolumes.
     on_btrfs: bool = False
+    #: Whether the volumes have `failover`.
+    has_leases: bool = False
     stale_starts: list[str] = field(default_factory=list)
     #: The volumes with which a further replica has started, without the data of the first.
     split: set[str] = field(default_factory=set)
@@ -89,6 +95,8 @@ class ProgramNode(SimulatedAgent):
         self.diverged: set[str] = set()
         self._facts, self._assignments = facts, Assignments()
         self._lost: set[str] = set()
+        #: When the lease of each marked volume ends.
+        self._leased_until_s: dict[str, float] = {}
 
     @property
     def services(self) -> list[ServiceEndpoints]:
@@ -137,6 +145,31 @@ class ProgramNode(SimulatedAgent):
         self._facts.writes[volume] += 1
         self._facts.write_times[volume].append(LoopClock(asyncio.get_running_loop()).unix_ms())
         self.write(volume, self._facts.writes[volume])
+
+    def writable(self) -> set[str]:
+        """Returns the volumes to which the first replica would acknowledge a write here. A pod has one fence."""
+        tasks = [self._local[task_id].task for task_id in self.processes if task_id in self._local]
+        volumes = {mount.source for task in tasks if task.slot == 1 for mount in task.spec.container.mounts}
+        now_s = asyncio.get_running_loop().time()
+        return volumes if all(self._leased_until_s.get(each, math.inf) > now_s for each in volumes) else set()
+
+    async def _session(self, registry: SessionRegistry, session: AgentSession) -> None:
+        renewing = asyncio.create_task(self._renew_leases(registry, session))
+        try:
+            await super()._session(registry, session)
+        finally:
+            renewing.cancel()
+
+    async def _renew_leases(self, registry: SessionRegistry, session: AgentSession) -> None:
+        """A model of the node's side. tests/simulation/test_leases.py has the real one."""
+        ends_s = self._leased_until_s
+        while self._facts.has_leases and self.connected:
+            sent_s = asyncio.get_running_loop().time()
+            answer = await registry.leases.answer(session, LeaseRequest(marked=ends_s, fenced=ends_s))
+            ends_s.update(dict.fromkeys(answer.renewed, sent_s + answer.duration_ms / 1000))
+            for volume in (*answer.lifted, *(() if self.processes else answer.replaced)):
+                ends_s.pop(volume, None)
+            await asyncio.sleep(answer.duration_ms / defaults.LEASE_RENEWALS / 1000)
 
     def _answer(self, call: NodeCall) -> NodeCallResult:
         if call.HasField("volume_remove") and self._facts.on_btrfs:

@@ -11,6 +11,7 @@ from typing import Literal
 import orch
 from orch._convergence.wait import last_progress
 from orch_cli.output.plan import change_lines
+from simulation.releases.nodes import ProgramNode
 from simulation.releases.stacks import IDLE_S, Data, File, Migration, Program, load
 from simulation.releases.world import World
 
@@ -283,7 +284,41 @@ class LoseNode(Operation):
     async def run(self, world: World) -> None:
         world.nodes[self.node].lose_power()
         if not self.hurry:
+            await asyncio.sleep(100 if world.shape.failover else 20)
+
+
+@dataclass(frozen=True)
+class Partition(Operation):
+    """Cuts the node with the data off for a while. Its tasks go on, and clients on its side write."""
+
+    seconds: int
+    meanwhile: Operation | None = None
+
+    def __str__(self) -> str:
+        return f"Partition({self.seconds}, {self.meanwhile})"
+
+    async def run(self, world: World) -> Result:
+        node = next((each for each in world.nodes if each.connected and each.writable()), None)
+        if node is None:
+            return Result()
+        node.connected = False
+        writing = asyncio.create_task(self._write(node))
+        try:
             await asyncio.sleep(20)
+            result = await self.meanwhile.attempt(world) if self.meanwhile else Result()
+            await asyncio.sleep(self.seconds - 20)
+        finally:
+            writing.cancel()
+            node.connected = True
+        await asyncio.sleep(20)
+        return replace(result, advised=self.meanwhile)
+
+    @staticmethod
+    async def _write(node: ProgramNode) -> None:
+        while True:
+            for volume in node.writable() - node.diverged:
+                node.commit_row(volume)
+            await asyncio.sleep(1)
 
 
 @dataclass(frozen=True)

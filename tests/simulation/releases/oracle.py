@@ -18,7 +18,7 @@ from simulation.releases.world import View, World
 
 @dataclass(frozen=True)
 class Step:
-    """An operation that has run. For `FollowAdvice`, it is the advised one, and for `Maintain` the inner one."""
+    """An operation that has run. For `FollowAdvice`, it is the advised one, and for others the inner one."""
 
     operation: ops.Operation
     result: ops.Result
@@ -153,11 +153,13 @@ def _has_nowhere_to_run(story: Story) -> bool:
 
 
 def _has_nothing_to_start(story: Story) -> bool:
-    """Returns whether the user has stopped a site that has never succeeded, and has started a faulty version."""
+    """Returns whether the user has stopped a site that has no version to go back to, and has started a faulty one."""
     has_failed_start = any(
         step.result.text.endswith("start: failed") and not step.file.is_good for step in story.recent
     )
-    return has_failed_start and "succeeded" not in story.now.history.values()
+    # An earlier version does not start by itself on data that a later one has written.
+    has_newer_data = story.shape.volume and story.shape.order == "stop-first" and story.did(ops.Pause)
+    return has_failed_start and (has_newer_data or "succeeded" not in story.now.history.values())
 
 
 def _has_stopped_for_successor(story: Story) -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 from orch_proto.node_pb2 import RelayCall, SnapshotCall, VolumeReport, VolumeSnapshot, VolumeWriteCall
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
 from simulation.releases.nodes import Facts, ProgramNode
+from simulation.releases.stacks import MAX_LOSS_S
 
 
 class Relays:
@@ -21,6 +22,8 @@ class Relays:
         self._nodes = {node.node_id: node for node in nodes}
         #: What is on its way, by volume and snapshot. An archive has no snapshot.
         self._sent: dict[tuple[str, str], int] = {}
+        #: How long a stream without a parent takes.
+        self.full_copy_s = 0
         #: Runs before each step of a node.
         self.before_step: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
@@ -39,7 +42,7 @@ class Relays:
         async def step(*, end_of_data: bool = False) -> VolumeReport:
             await reach()
             if call.HasField("snapshot"):
-                self._relay(node, call.snapshot)
+                await self._relay(node, call.snapshot)
             elif call.HasField("volume_read"):
                 self._sent[call.volume_read.name, ""] = node.disk[call.volume_read.name]
             elif not end_of_data:
@@ -49,10 +52,11 @@ class Relays:
         await reach()
         yield SimpleNamespace(step=step, write=None, reports=SimpleNamespace(get=report)), _begin(what, node, call)
 
-    def _relay(self, node: ProgramNode, call: SnapshotCall) -> None:
+    async def _relay(self, node: ProgramNode, call: SnapshotCall) -> None:
         key = call.snapshots[0].volume, call.snapshots[0].id
         if call.step == call.STEP_SEND:
             self._sent[key] = node.snapshots[key]
+            await asyncio.sleep(0 if call.snapshots[0].parent_id else self.full_copy_s)
         else:
             node.snapshots[key] = self._sent.pop(key)
 
@@ -64,15 +68,21 @@ class Relays:
             node.diverged |= {call.keep_as}
         writes = node.snapshots[key] if call.snapshot_id else self._sent[key]
         node.remove(call.name, is_saved=bool(call.keep_as))
-        if call.name in self._facts.may_lose:
-            self._go_back(call.name, writes)
+        facts = self._facts
+        cut_off = [each for each in self._nodes.values() if not each.connected and each.disk[call.name] > writes]
+        if facts.has_leases and any(call.name in each.writable() for each in cut_off):
+            facts.broken.append("both sides of a partition answer")
+        if call.name in facts.may_lose:
+            self._go_back(call.name, writes, facts.may_lose[call.name])
+        elif facts.has_leases and cut_off and writes < facts.writes[call.name]:
+            self._go_back(call.name, writes, facts.write_times[call.name][-1] - MAX_LOSS_S * 1000)
         node.write(call.name, writes)
         node.listed(call.name).is_subvolume = call.as_subvolume
 
-    def _go_back(self, volume: str, writes: int) -> None:
+    def _go_back(self, volume: str, writes: int, kept_until_ms: int) -> None:
         """Notes that the user has given up the writes after a snapshot. The copies that have them must stay."""
         facts = self._facts
-        promised = [at_ms for at_ms in facts.write_times[volume] if at_ms < facts.may_lose[volume]]
+        promised = [at_ms for at_ms in facts.write_times[volume] if at_ms < kept_until_ms]
         if writes < len(promised):
             facts.broken.append("a failover lacks writes from before the time that it has stated")
         for node in self._nodes.values():

@@ -11,6 +11,7 @@ import orch
 
 HOST, PUBLISHED_PORT = "shop.localhost", 8800
 MONITOR_S, IDLE_S = 10, 40
+MAX_LOSS_S = 300
 
 #: "crashes" exits before its first health check. "crashes late" passes it, and exits within the monitor period.
 Program = Literal["good", "crashes", "crashes late", "unplaceable", "answers 500"]
@@ -48,6 +49,8 @@ class Shape(Data):
     volume: bool = False
     #: The volumes have a standby.
     standby: bool = False
+    #: They also fail over by themselves.
+    failover: bool = False
     secret: bool = False
     #: A sidecar shares the site's network. If the site has a volume, the sidecar has one too.
     pod: bool = False
@@ -131,7 +134,9 @@ def load(shape: Shape, file: File) -> orch.LoadedStack:
     services = {file.name: _site(shape, file)}
     document: dict[str, Any] = {"services": services}
     job = {"deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}}
-    volume = {"x-orch": {"standby": "1m"}} if shape.standby else {}
+    volume: dict[str, Any] = {"x-orch": {"standby": "1m"}} if shape.standby else {}
+    if shape.failover:
+        volume["x-orch"]["failover"] = {"max_loss": f"{MAX_LOSS_S}s"}
     if shape.volume:
         document["volumes"] = {"data": volume}
     if shape.secret:

@@ -304,3 +304,43 @@ async def test_an_outdated_record_gives_way_to_the_snapshot_that_is_there(world:
     assert f"is from {moment}" in await world.fail_over(DATA)
     await asyncio.sleep(20)
     assert serves(new)
+
+
+@pytest.mark.parametrize("meanwhile", [None, ops.ChangeLeader(), ops.FailOver(), ops.Deploy(hurry=True)], ids=str)
+def test_a_partition_ends_with_one_side_serving(meanwhile: ops.Operation | None) -> None:
+    """The pod fails over once its lease has ended, and the rows of the old side stay in diverged copies."""
+    story = play(replace(POD, failover=True), ops.Deploy(), ops.Wait(90), ops.Partition(120, meanwhile))
+    assert story.now.good_sites
+    assert [node.diverged for node in story.world.nodes if node.diverged] == [{DATA, LOGS}]
+
+
+def test_a_short_partition_changes_nothing() -> None:
+    """The volume stays where it is, with the rows that were written meanwhile."""
+    story = play(replace(SINGLE, failover=True), ops.Deploy(), ops.Wait(90), ops.Partition(30))
+    assert story.now.good_sites
+    assert not any(node.diverged for node in story.world.nodes)
+    assert story.world.facts.writes[DATA] > 30
+
+
+@pytest.mark.long
+@in_world
+async def test_the_standby_stays_fresh_during_a_long_move(world: World) -> None:
+    """The first pass to a third node may take hours, in which the volume's own node can die."""
+    old, standby = nodes(world)
+    (third,) = (node for node in world.nodes if node not in (old, standby))
+    world.relays.full_copy_s = 600
+    moving = asyncio.create_task(world.move_volume(DATA, third.node_id))
+    for _ in range(55):
+        await asyncio.sleep(10)
+        for volume in (DATA, LOGS):
+            assert world.manager.registry.clock.unix_ms() - current(world, volume).standby.taken_at_unix_ms < 75_000
+    await moving
+    await asyncio.sleep(90)
+    assert serves(third)
+    assert sum(len(node.snapshots) for node in world.nodes) == 4
+
+
+def test_the_stacks_status_lists_a_diverged_copy_that_was_renamed() -> None:
+    """The third failover returns to the first node, whose copy gets another name."""
+    story = play(SINGLE, ops.Deploy(), *[ops.Wait(90), OUTAGE, ops.RestoreNodes()] * 3)
+    assert any(each.name.startswith(f"{DATA}-before-restore") for each in story.now.problems)

@@ -55,7 +55,8 @@ class World(Cluster):
 
     def __init__(self, shape: Shape) -> None:
         super().__init__(1, nodes=0)
-        self.shape, self.facts, self.api = shape, Facts(on_btrfs=shape.standby), client(self)
+        self.shape, self.api = shape, client(self)
+        self.facts = Facts(on_btrfs=shape.standby, has_leases=shape.failover)
         self.nodes = [ProgramNode(number, self.facts) for number in range(3)]
         self.agents = list(self.nodes)
         self.relays = Relays(self.nodes, self.facts)
