@@ -263,7 +263,7 @@ def test_a_pool_that_a_task_still_uses_gets_no_second_device(host: Disk) -> None
 
 
 def test_a_nested_subvolume_fails_the_snapshot_of_its_group(host: Disk) -> None:
-    """No snapshot is left. The volume can still be removed, even if the subvolume is read-only."""
+    """No snapshot is left. The volume can still be removed, even if each subvolume is read-only."""
     store = start(host)
     create(store, "wal")
     data = create(store)
@@ -273,7 +273,8 @@ def test_a_nested_subvolume_fails_the_snapshot_of_its_group(host: Disk) -> None:
     with pytest.raises(VolumeError, match="volume db contains the btrfs subvolume 'hidden'"):
         asyncio.run(snapshotter(store).keep(["wal", "db"], "s1"))
     assert store.pool.volumes_with_snapshots() == []
-    run("btrfs", "property", "set", data, "ro", "true")
+    for path in (data / "deep/hidden", data):
+        run("btrfs", "property", "set", path, "ro", "true")
     store.remove("db")
     assert subvolume_count(store) == 1
 
@@ -294,6 +295,7 @@ def test_no_pool_is_created_where_containers_could_delete_it(host: Disk, tmp_pat
     assert not other.problem()
     run("mount", "-o", "remount,user_subvol_rm_allowed", store.pool.path)
     assert "without that option" in other.problem()
+    assert "without that option" in store.pool.problem()
 
 
 def test_a_move_tells_the_files_of_nested_subvolumes_apart(host: Disk, tmp_path: Path) -> None:

@@ -162,11 +162,10 @@ class Pool:
         if is_new and directory is not None and not subvolumes.is_btrfs(directory):
             raise VolumeError(f"its --btrfs-dir {directory} is not a directory on btrfs", "mount that file system")
         if is_new:
-            if subvolumes.lets_anyone_delete(directory or self.path.parent):
-                why = "its btrfs is mounted with user_subvol_rm_allowed, so any container could delete every volume"
-                raise VolumeError(why, "mount it without that option")
+            _require_safe_mount(directory or self.path.parent)
             return
         if self.is_mounted():
+            _require_safe_mount(self.path)
             if os.statvfs(self.path).f_flag & os.ST_RDONLY:  # btrfs does that after an I/O error
                 raise VolumeError("its pool has become read-only", "see dmesg there, fix the cause, and reboot")
             return
@@ -273,7 +272,8 @@ class Pool:
             NoSpace: that would leave too little for the tasks.
             VolumeError: the node cannot have a pool.
         """
-        self.prepare()
+        if not self.is_mounted():
+            self.prepare()
         spare_bytes = self._file.spare_bytes() if self.is_file() else 0
         # A pool file never shrinks, so it must not grow for something that cannot fit.
         if needed_bytes <= self.free_bytes() + spare_bytes:
@@ -401,6 +401,12 @@ class Pool:
         if not VOLUME_NAME.match(volume):
             raise InvalidVolumeName(f"{volume[:100]!r} is not a valid volume name")
         return self.path.resolve() / _SNAPSHOTS / volume
+
+
+def _require_safe_mount(path: Path) -> None:
+    if subvolumes.lets_anyone_delete(path):
+        why = "its btrfs is mounted with user_subvol_rm_allowed, so any container could delete every volume"
+        raise VolumeError(why, "mount it without that option")
 
 
 def _lay_out(directory: Path) -> None:

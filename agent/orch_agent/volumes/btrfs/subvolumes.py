@@ -5,13 +5,16 @@ All functions block, and raise OSError.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import struct
 import uuid
+from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_images.files import opened_directory
 from orch_kernel import KernelError, mounts
@@ -44,6 +47,13 @@ _ROOT_REF_NAME_OFFSET: Final = 18
 _ANY: Final = 2**64 - 1
 
 
+class _Subvolume(NamedTuple):
+    id: int
+    name: bytes
+    #: The directory that has that name, in the subvolume around it.
+    directory_inode: int = 0
+
+
 def is_btrfs(path: Path) -> bool:
     """Returns whether a path exists and is on btrfs."""
     try:
@@ -60,9 +70,7 @@ def is_subvolume(path: Path) -> bool:
 def path_in_subvolume(directory: Path) -> str:
     """Returns a directory's path from the top of its subvolume, which need not be mounted. It ends with a slash."""
     with opened_directory(directory) as descriptor:
-        arguments = bytearray(struct.pack("=QQ4080x", 0, os.fstat(descriptor).st_ino))
-        fcntl.ioctl(descriptor, _INO_LOOKUP, arguments)
-    return os.fsdecode(bytes(arguments[16:]).partition(b"\0")[0])
+        return os.fsdecode(_directory_path(descriptor, 0, os.fstat(descriptor).st_ino))
 
 
 def create(path: Path) -> None:
@@ -82,7 +90,7 @@ def nested_name(path: Path) -> str:
     """Returns the name of a subvolume inside a subvolume, or an empty string."""
     with opened_directory(path) as subvolume:
         child = _first_child(subvolume, _id_of(subvolume))
-    return child[1] if child else ""
+    return child.name.decode(errors="replace") if child else ""
 
 
 def remove(path: Path) -> None:
@@ -138,17 +146,42 @@ def fill_device(path: Path) -> None:
 
 def _delete(path: Path) -> None:
     """Deletes a subvolume. A task may have created others in it, which go first."""
-    with opened_directory(path) as subvolume:
-        waiting = [_id_of(subvolume)]
-        if _first_child(subvolume, waiting[0]):  # nothing can be deleted in a subvolume that a task has made read-only
-            fcntl.ioctl(subvolume, _SUBVOL_SETFLAGS, struct.pack("=Q", 0))
-    with opened_directory(path.parent) as parent:
-        while waiting:
-            if child := _first_child(parent, waiting[-1]):
-                waiting.append(child[0])
-            else:
-                arguments = _VOLUME_ARGUMENTS_V2.pack(0, _BY_ID, struct.pack("=Q", waiting.pop()))
-                fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
+    with opened_directory(path) as top:
+        waiting = [_Subvolume(_id_of(top), b".")]
+        with opened_directory(path.parent) as parent:
+            while waiting:
+                if child := _first_child(parent, waiting[-1].id):
+                    waiting.append(child)
+                    continue
+                arguments = _VOLUME_ARGUMENTS_V2.pack(0, _BY_ID, struct.pack("=Q", waiting[-1].id))
+                try:
+                    fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
+                except OSError as error:
+                    if error.errno != errno.EROFS or len(waiting) == 1:
+                        raise
+                    _make_writable(top, waiting[:-1])  # a task has made the one around it read-only
+                    fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
+                waiting.pop()
+
+
+def _make_writable(top: int, nested: Sequence[_Subvolume]) -> None:
+    """Clears the flags of the last of some subvolumes, each of which is inside the previous one."""
+    descriptor = os.dup(top)
+    try:
+        for outer, inner in pairwise(nested):
+            path = _directory_path(top, outer.id, inner.directory_inode) + inner.name
+            previous, descriptor = descriptor, os.open(path, os.O_RDONLY | os.O_DIRECTORY, dir_fd=descriptor)
+            os.close(previous)
+        fcntl.ioctl(descriptor, _SUBVOL_SETFLAGS, struct.pack("=Q", 0))
+    finally:
+        os.close(descriptor)
+
+
+def _directory_path(file_system: int, subvolume_id: int, inode: int) -> bytes:
+    """Returns a directory's path from the top of its subvolume. The ID 0 stands for that of the descriptor."""
+    arguments = bytearray(struct.pack("=QQ4080x", subvolume_id, inode))
+    fcntl.ioctl(file_system, _INO_LOOKUP, arguments)
+    return bytes(arguments[16:]).partition(b"\0")[0]
 
 
 def _id_of(subvolume: int) -> int:
@@ -157,8 +190,8 @@ def _id_of(subvolume: int) -> int:
     return int(struct.unpack_from("=Q", arguments)[0])
 
 
-def _first_child(file_system: int, subvolume_id: int) -> tuple[int, str] | None:
-    """Returns the ID and the name of a subvolume directly inside another. It reads no directory."""
+def _first_child(file_system: int, subvolume_id: int) -> _Subvolume | None:
+    """Returns a subvolume directly inside another. It reads no directory."""
     arguments = bytearray(4096)
     _SEARCH_KEY.pack_into(
         arguments, 0, _ROOT_TREE, subvolume_id, subvolume_id, 0, _ANY, 0, _ANY, _ROOT_REF, _ROOT_REF, 1
@@ -168,4 +201,4 @@ def _first_child(file_system: int, subvolume_id: int) -> tuple[int, str] | None:
         return None
     child_id, length = _SEARCH_HEADER.unpack_from(arguments, _SEARCH_KEY.size)
     item = arguments[_SEARCH_KEY.size + _SEARCH_HEADER.size :][:length]
-    return child_id, item[_ROOT_REF_NAME_OFFSET:].decode(errors="replace")
+    return _Subvolume(child_id, bytes(item[_ROOT_REF_NAME_OFFSET:]), struct.unpack_from("=Q", item)[0])
