@@ -220,3 +220,9 @@ def stat_fields(pid: int | str) -> list[bytes]:
             return file.read(4096).rpartition(b")")[2].split()
     except OSError:
         return []
+
+
+def boot_id() -> str:
+    """Returns the random ID that the kernel has until the next reboot."""
+    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+        return file.read().strip()

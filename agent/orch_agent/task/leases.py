@@ -10,7 +10,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -19,6 +18,7 @@ import msgspec
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.packet_client import PacketLink
 from orch_agent.task.status import StatusTracker
+from orch_kernel.process import boot_id
 from orch_model.access.fences import fence_bypass
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_network.datapath.fence import boot_time_ms
@@ -270,14 +270,14 @@ class NodeLeases:
             log.info("lease.started", volume=volume)
         if until_ms:
             with suppress(OSError):  # an older end only makes the next daemon close the fence early
-                write_file(self._saved, msgspec.json.encode(_Saved(_boot_id(), until_ms)), durable=False)
+                write_file(self._saved, msgspec.json.encode(_Saved(boot_id(), until_ms)), durable=False)
 
     def _read_saved(self) -> dict[str, int]:
         try:
             saved = msgspec.json.decode(self._saved.read_bytes(), type=_Saved)
         except (OSError, msgspec.DecodeError):
             return {}
-        return saved.until_ms if saved.boot_id == _boot_id() else {}
+        return saved.until_ms if saved.boot_id == boot_id() else {}
 
 
 def _namespace_owner(task_id: str, partners: Mapping[str, str]) -> str:
@@ -287,8 +287,3 @@ def _namespace_owner(task_id: str, partners: Mapping[str, str]) -> str:
         seen.add(task_id)
         task_id = partners[task_id]
     return task_id
-
-
-@cache
-def _boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()

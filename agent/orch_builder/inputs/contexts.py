@@ -26,6 +26,7 @@ from orch_builder.errors import BuildError
 from orch_images import files
 from orch_images.layers.safe_path import NEW_FILE, SafeRoot, is_plain_name, name_on_disk
 from orch_kernel.private_root import outside
+from orch_kernel.process import boot_id
 from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_support.state_files import write_file
 
@@ -251,11 +252,11 @@ class ReceivedContext:
             index = msgspec.convert(json.loads((self.directory / _INDEX).read_bytes()), _Index)
         except (FileNotFoundError, ValueError, msgspec.ValidationError):
             return None
-        return index if index.boot == _boot_id() else None
+        return index if index.boot == outside(boot_id) else None
 
     def _write_index(self) -> None:
         (self.directory / _SIZE).write_text(str(_total_bytes(self._entries)))
-        index = msgspec.to_builtins(_Index(_boot_id(), self._entries, self._digests))
+        index = msgspec.to_builtins(_Index(outside(boot_id), self._entries, self._digests))
         write_file(self.directory / _INDEX, json.dumps(index).encode(), durable=False)
 
 
@@ -333,10 +334,6 @@ def _write(root: SafeRoot, entry: _Entry, parts: Iterator[bytes], remaining_byte
         file.flush()
         _set_metadata(descriptor, entry)
     return total.hexdigest(), size
-
-
-def _boot_id() -> str:
-    return outside(Path("/proc/sys/kernel/random/boot_id").read_text).strip()
 
 
 def _size(directory: Path) -> int | None:
