@@ -213,11 +213,11 @@ class BackupRecord(_message.Message):
         """The newest complete backup."""
 
     @_builtins.property
-    def failure(self) -> Global___BackupFailure:
+    def failure(self) -> Global___LastingFailure:
         """Set from a failed attempt until the next success."""
 
     @_builtins.property
-    def damage(self) -> Global___BackupFailure:
+    def damage(self) -> Global___LastingFailure:
         """Set from the discovery of damage, or of another cluster's writes, until a check that finds none."""
 
     def __init__(
@@ -226,8 +226,8 @@ class BackupRecord(_message.Message):
         id: _builtins.str = ...,
         meta: _types_pb2.Meta | None = ...,
         last: Global___SavedBackup | None = ...,
-        failure: Global___BackupFailure | None = ...,
-        damage: Global___BackupFailure | None = ...,
+        failure: Global___LastingFailure | None = ...,
+        damage: Global___LastingFailure | None = ...,
         due_at_unix_ms: _builtins.int = ...,
         overdue_at_unix_ms: _builtins.int = ...,
         pruned_at_unix_ms: _builtins.int = ...,
@@ -242,7 +242,9 @@ class BackupRecord(_message.Message):
 Global___BackupRecord: _TypeAlias = BackupRecord  # noqa: Y015
 
 @_typing.final
-class BackupFailure(_message.Message):
+class LastingFailure(_message.Message):
+    """Why the backups, the standby or the conversion of a volume keep failing."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -268,7 +270,7 @@ class BackupFailure(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BackupFailure: _TypeAlias = BackupFailure  # noqa: Y015
+Global___LastingFailure: _TypeAlias = LastingFailure  # noqa: Y015
 
 @_typing.final
 class SavedBackup(_message.Message):

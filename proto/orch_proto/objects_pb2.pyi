@@ -2830,7 +2830,7 @@ class VolumeCopy(_message.Message):
         """Only for a current or a lost copy."""
 
     @_builtins.property
-    def conversion_failure(self) -> _backups_pb2.BackupFailure:
+    def conversion_failure(self) -> _backups_pb2.LastingFailure:
         """Why it still has the form that its policy does not ask for. With a code, the leader does not try again by itself."""
 
     def __init__(
@@ -2851,7 +2851,7 @@ class VolumeCopy(_message.Message):
         is_subvolume: _builtins.bool = ...,
         standby: Global___VolumeStandby | None = ...,
         is_leased: _builtins.bool = ...,
-        conversion_failure: _backups_pb2.BackupFailure | None = ...,
+        conversion_failure: _backups_pb2.LastingFailure | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -2881,7 +2881,7 @@ class VolumeStandby(_message.Message):
     is_final: _builtins.bool
     """It was taken after the copy's node had stopped its tasks for a shutdown, and that node has not returned."""
     @_builtins.property
-    def failure(self) -> _backups_pb2.BackupFailure:
+    def failure(self) -> _backups_pb2.LastingFailure:
         """Set from a failed attempt until the next success."""
 
     def __init__(
@@ -2890,7 +2890,7 @@ class VolumeStandby(_message.Message):
         node_id: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
         taken_at_unix_ms: _builtins.int = ...,
-        failure: _backups_pb2.BackupFailure | None = ...,
+        failure: _backups_pb2.LastingFailure | None = ...,
         is_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015

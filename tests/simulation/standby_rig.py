@@ -36,6 +36,8 @@ class Pools:
         self.faults: dict[tuple[str, int], str] = {}
         #: How long a stream without a parent takes. One with a parent takes a second.
         self.full_s = 2.0
+        #: How much longer it takes on some receiving nodes.
+        self.receive_s: dict[str, float] = {}
         self.sending = 0
         self.most_sending = 0
 
@@ -118,6 +120,7 @@ class Pools:
         (snapshot,) = call.snapshots
         assert not snapshot.parent_id or snapshot.parent_id in self.snapshots[node_id, snapshot.volume]
         if call.step == SnapshotCall.STEP_RECEIVE:
+            await asyncio.sleep(self.receive_s.get(node_id, 0))
             self.add(node_id, snapshot.volume, snapshot.id)
             return
         self.sending += 1

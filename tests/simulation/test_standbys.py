@@ -15,9 +15,11 @@ from orch_manager.state.volume_copies import record_restored
 from orch_proto import defaults
 from orch_proto.node_pb2 import SnapshotCall
 from orch_proto.objects_pb2 import VolumeStandby
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.errors import FailedPrecondition, NotFound
 from simulation.client_rig import client
+from simulation.cluster import service as service_spec
 from simulation.standby_rig import PERIOD_S, Pools, with_pools
 from simulation.volume_rig import database
 
@@ -255,3 +257,38 @@ async def test_it_outlives_its_key_while_the_data_is_missing(pools: Pools) -> No
     disk[0].is_missing = False
     await asyncio.sleep(2 * PERIOD_S)
     assert not pools.holders()
+
+
+@long
+@with_pools
+async def test_a_slow_receiver_holds_up_no_other(pools: Pools) -> None:
+    """Its volumes fall behind, but the source's standbys on other nodes do not."""
+
+    def services(*, is_placed: bool) -> list[ServiceSpec]:
+        found = [database(f"db{number}", volume=f"data{number}", on="node2") for number in range(4)]
+        for service, avoided in zip(found, ("node1", "node1", "node1", "node0"), strict=True):
+            if is_placed:
+                service.task.placement.constraints[:] = [f"node.id!={avoided}"]
+        return found
+
+    await pools.deploy(*services(is_placed=False))
+    await pools.deploy(*services(is_placed=True))
+    pools.receive_s["node0"] = 3600
+    await asyncio.sleep(5 * PERIOD_S)
+    assert pools.age_s("data3") < PERIOD_S + 5 < pools.age_s("data0")
+    pools.receive_s.clear()
+
+
+@long
+@with_pools
+async def test_a_node_without_room_for_the_users_is_better_than_none(pools: Pools) -> None:
+    """Room can be made after the loss of a node, but a standby cannot. The record says what is lacking."""
+    service, filler = database(), service_spec("filler", 2)
+    filler.task.placement.constraints.append("node.id!=node2")
+    for each in (service, filler):
+        each.task.resources.reservations.nano_cpus = 3_000_000_000
+    await pools.deploy(service, filler, wait_s=3 * PERIOD_S)
+    assert pools.age_s() < PERIOD_S + 5
+    assert "shop_db cannot run on" in pools.standby().failure.why
+    await pools.deploy(service, wait_s=2 * PERIOD_S)
+    assert not pools.standby().HasField("failure")

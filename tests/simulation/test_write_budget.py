@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from orch_manager.dispatcher import task_statuses
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import TaskStatusUpdate
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_FAILED, PortStatus, TaskStatus
+from orch_rpc.errors import FailedPrecondition
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
@@ -55,6 +58,25 @@ def test_a_stored_status_is_small() -> None:
         stored = (cluster.store.get(Task, task.id) or task).status
         assert stored.error.startswith("é")
         assert stored.ByteSize() < 32 * 1024
+        await cluster.finish()
+
+    run(scenario())
+
+
+def test_a_node_cannot_flood_the_store_with_shutdowns() -> None:
+    """Each call may rewrite the records of all its volumes."""
+
+    async def scenario() -> None:
+        cluster = SimulatedCluster(7, nodes=1)
+        await cluster.start()
+        await cluster.apply(stack(service("web", 1)))
+        await cluster.converge()
+        now_s = cluster.manager.registry.clock.monotonic_s
+        started_s = now_s()
+        for _ in range(1000):
+            with pytest.raises(FailedPrecondition):
+                await cluster.manager.control._transfers.hand_over("node0")
+        assert now_s() - started_s > 60
         await cluster.finish()
 
     run(scenario())

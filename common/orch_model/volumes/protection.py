@@ -9,6 +9,8 @@ from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
 
 #: The first protocol version whose nodes have pools.
 POOLS_PROTOCOL_VERSION: Final = 5
+#: The labels of the policies that `is_protected` looks for.
+PROTECTING_LABELS: Final = ("orch.backup", "orch.standby")
 
 
 def is_on_btrfs(spec: VolumeSpec) -> bool:

@@ -50,7 +50,7 @@ from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
 from orch_model.volumes.policies import OFF, POLICY_LABELS, slot_patterns
-from orch_model.volumes.protection import is_on_btrfs
+from orch_model.volumes.protection import PROTECTING_LABELS, is_on_btrfs
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
@@ -271,7 +271,7 @@ class VolumeCalls:
         if lost and not states.issubset(OUT_OF_USE):
             advice = loss_advice(name, has_standby=has_standby(self._store, lost[0]))
             raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", advice)
-        asks_for_protection = any(call.labels.get(label, OFF) != OFF for label in ("orch.backup", "orch.standby"))
+        asks_for_protection = any(call.labels.get(label, OFF) != OFF for label in PROTECTING_LABELS)
         is_protected = asks_for_protection or is_volume_protected(self._store, name)
         if states != {CURRENT} and is_protected and has_usable_copy(self._store, name):
             why = "a volume with a backup or a standby has one current copy, and that is on another node"

@@ -9,7 +9,7 @@ from typing import Final
 from orch_manager.store.schema import copy_of
 from orch_model.cron import NEVER_MS, due_times
 from orch_proto import defaults
-from orch_proto.backups_pb2 import BackupFailure, BackupPolicy, BackupRecord, Retention, SavedBackup
+from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, LastingFailure, Retention, SavedBackup
 from orch_proto.specs_pb2 import ScheduleConfig
 
 #: For the state, and the images that are saved with it.
@@ -80,9 +80,9 @@ def failed(stored: BackupRecord, why: str, advice: str, now_ms: int) -> BackupRe
     return record
 
 
-def continued(earlier: BackupFailure, why: str, advice: str, now_ms: int) -> BackupFailure:
+def continued(earlier: LastingFailure, why: str, advice: str, now_ms: int) -> LastingFailure:
     """Returns a failure that began with the earlier one, if there is one."""
-    return BackupFailure(since_unix_ms=earlier.since_unix_ms or now_ms, why=why, advice=advice)
+    return LastingFailure(since_unix_ms=earlier.since_unix_ms or now_ms, why=why, advice=advice)
 
 
 def is_due(record: BackupRecord, now_ms: int) -> bool:

@@ -41,6 +41,10 @@ class WriteBudget:
         """Waits until a node may write its description."""
         await self._spend(node_id, "descriptions", _DESCRIPTION_BYTES + description.ByteSize())
 
+    async def admit_volume_writes(self, node_id: str) -> None:
+        """Waits until a node may have the records of its volumes changed, by a report of fences or by its shutdown."""
+        await self._spend(node_id, "reports about volumes", _DESCRIPTION_BYTES)
+
     async def admit_statuses(
         self, node_id: str, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
     ) -> None:

@@ -12,7 +12,7 @@ from orch_manager.state.volume_copies import copy_on, lost_copies, node_name
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_proto.backups_pb2 import BackupFailure
+from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby
 from orch_rpc.errors import FailedPrecondition
 
@@ -85,7 +85,7 @@ def record_standby(transaction: Transaction, group: StandbyGroup, standby: Volum
         transaction.update(copy)
 
 
-def record_failure(transaction: Transaction, group: StandbyGroup, failure: BackupFailure) -> None:
+def record_failure(transaction: Transaction, group: StandbyGroup, failure: LastingFailure) -> None:
     """Records why an attempt has failed, unless the copies are held or replaced. The last snapshot stays on record."""
     if not group.is_current(transaction):
         return

@@ -20,7 +20,7 @@ from orch_manager.state.volume_copies import node_name
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
-from orch_proto.backups_pb2 import BackupFailure
+from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.objects_pb2 import Service, Stack
 from orch_rpc.errors import OrchError
 from orch_support import loggers
@@ -66,7 +66,7 @@ class StandbyImages:
         self._turns = asyncio.Semaphore(defaults.STANDBY_SENDS)
         #: By node and image: when to ask again. Infinite while a node fetches it.
         self._due_s: dict[tuple[str, UsedImage], float] = {}
-        self._failures: dict[tuple[str, UsedImage], BackupFailure] = {}
+        self._failures: dict[tuple[str, UsedImage], LastingFailure] = {}
 
     def request(self, node_id: str, images: Iterable[UsedImage]) -> None:
         """Starts to fetch the images that a node is not known to have."""
@@ -81,7 +81,7 @@ class StandbyImages:
             del self._due_s[key]
             self._failures.pop(key, None)
 
-    def failure(self, node_id: str, images: Iterable[UsedImage]) -> BackupFailure | None:
+    def failure(self, node_id: str, images: Iterable[UsedImage]) -> LastingFailure | None:
         """Returns why a node lacks one of the images, if its last attempt has failed."""
         failures = filter(None, (self._failures.get((node_id, image)) for image in images))
         return min(failures, key=lambda failure: failure.why, default=None)
@@ -105,7 +105,7 @@ class StandbyImages:
             _log.warning("standby.image_failed", image=image.name, node=node_id, reason=error)
             why = f"{node_name(self._reader, node_id)} lacks the image {image.name}: {error.why or error.what}"
             advice = "the snapshots go on, but a failover would have to fetch it; check its registry and its login"
-            self._failures[key] = BackupFailure(why=why, advice=advice)
+            self._failures[key] = LastingFailure(why=why, advice=advice)
         except Exception as error:  # an image must not stop the leader
             _log.exception("standby.image_failed", error)
         self._due_s[key] = self._clock.monotonic_s() + wait_ms / 1000

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from orch_manager.backups.groups import usable_copies
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -33,10 +33,10 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
 from orch_proto import defaults
-from orch_proto.backups_pb2 import BackupFailure
+from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy, VolumeStandby
-from orch_rpc.errors import OrchError, Unavailable
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 
@@ -45,8 +45,15 @@ _log = loggers.get("standbys")
 _PAUSE_S: Final = 0.2
 #: The most while there are any, in case the clock is set.
 _IDLE_S: Final = 30.0
-#: Takes the state, the start of an error message, some volumes and their node. Works like `suitable_targets`.
-SuitableNodes = Callable[[StoreReader, str, Collection[str], str], list[str]]
+
+
+class SuitableNodes(Protocol):
+    """Works like `suitable_targets`."""
+
+    def __call__(
+        self, reader: StoreReader, what: str, volumes: Collection[str], source: str, /, *, needs_room: bool
+    ) -> list[str]:
+        """Returns the nodes that could have the standby, the best first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +80,8 @@ class _Plan:
     current: str
     images: frozenset[UsedImage]
     is_on_btrfs: bool
+    #: Why the users could not start on any of the suitable nodes now.
+    shortage: LastingFailure | None
 
 
 async def keep_standbys(parts: StandbyParts) -> None:
@@ -218,13 +227,23 @@ class _Runner:
         copies = [copy for each in group.volumes for copy in usable_copies(reader, each)]
         standby = max((copy.standby for copy in copies), key=lambda each: each.snapshot_id, default=VolumeStandby())
         suitable: list[str] | OrchError
+        shortage = None
         try:
             schedule.require_no_outage(reader, _what(group), standby, self._clock.unix_ms())
-            suitable = self._parts.suitable_nodes(reader, _what(group), group.volumes, group.node_id)
+            suitable, shortage = self._suitable_nodes(group)
         except OrchError as error:
             suitable = error
         is_on_btrfs = all(copy.is_subvolume for copy in copies)
-        return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs)
+        return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, shortage)
+
+    def _suitable_nodes(self, group: StandbyGroup) -> tuple[list[str], LastingFailure | None]:
+        """Falls back to nodes without room for the users. Room can be made after an outage, but a standby cannot."""
+        find = partial(self._parts.suitable_nodes, self._store, _what(group), group.volumes, group.node_id)
+        try:
+            return find(needs_room=True), None
+        except FailedPrecondition as error:
+            advice = "the snapshots go on, but after a failover the users would wait; make room there, or add a node"
+            return find(needs_room=False), LastingFailure(why=error.why[: defaults.EVENT_OUTPUT_BYTES], advice=advice)
 
     async def _start(self, volume: str, *, is_due: bool) -> Collection[str]:
         """Starts a snapshot if a volume's group needs one. Returns the volumes that it has looked at."""
@@ -288,7 +307,7 @@ class _Runner:
                 if streams.failed_node == node_name(self._store, target):
                     attempts.add_refusal(target, error, self._clock.unix_ms())
                 return error
-        if failure := self._images.failure(target, plan.images):
+        if failure := plan.shortage or self._images.failure(target, plan.images):
             standby.failure.CopyFrom(failure)
             standby.failure.since_unix_ms = group.standby.failure.since_unix_ms or standby.taken_at_unix_ms
         await self._write(_what(group), partial(record_standby, group=group, standby=standby))
@@ -309,7 +328,7 @@ class _Runner:
         advice = (
             "orch tries again when the node is ready: orch node ls" if isinstance(error, Unavailable) else error.advice
         )
-        failure = BackupFailure(why=(error.why or error.what)[:limit], advice=advice[:limit])
+        failure = LastingFailure(why=(error.why or error.what)[:limit], advice=advice[:limit])
         await self._write(_what(group), partial(record_failure, group=group, failure=failure))
         attempts.add_failure(self._clock.monotonic_s(), group.period_ms)
 
@@ -319,17 +338,18 @@ class _Runner:
 
 
 class _Turns:
-    """Limits the snapshots on their way. A node that sends slowly cannot take all turns of another."""
+    """Limits the snapshots on their way. A node that is slow at either end cannot take all turns of another."""
 
     def __init__(self) -> None:
         per_node = defaults.STANDBY_SENDS_PER_NODE
-        self._sending: dict[str, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, per_node))
+        self._between: dict[tuple[str, str], asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, per_node))
+        self._sending: dict[str, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, per_node + 1))
         self._receiving: dict[str, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, 2 * per_node))
         self._all = asyncio.Semaphore(defaults.STANDBY_SENDS)
 
     @asynccontextmanager
     async def take(self, source: str, target: str) -> AsyncIterator[None]:
-        async with self._sending[source], self._receiving[target], self._all:
+        async with self._between[source, target], self._sending[source], self._receiving[target], self._all:
             yield
 
 

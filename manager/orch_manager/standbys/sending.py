@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 
+from orch_manager.dispatcher.node_liveness import SessionRegistry
+from orch_manager.errors import translate_errors
+from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
-from orch_manager.standbys.groups import StandbyGroup
+from orch_manager.standbys.groups import StandbyGroup, group_of, record_standby
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id, origin_of, outdated
 from orch_manager.state.volume_copies import node_name
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer, RelayCall, SnapshotCall, VolumeReadCall, VolumeReport, VolumeSnapshot
 from orch_proto.objects_pb2 import VolumeStandby
+from orch_rpc.errors import OrchError
+from orch_support import loggers
+from orch_support.cancellation import CancellationGuard
+
+_log = loggers.get("standbys")
 
 
 async def send_snapshot(
-    streams: TransferStreams, group: StandbyGroup, target: str, *, what: str = "", in_full: bool = False
+    streams: TransferStreams,
+    group: StandbyGroup,
+    target: str,
+    *,
+    what: str = "",
+    in_full: bool = False,
+    deletes: bool = True,
 ) -> VolumeStandby:
     """Takes a snapshot of a group, and returns when it is on the disk of node `target`. It records nothing.
 
@@ -28,6 +44,7 @@ async def send_snapshot(
         target: the ID of the receiving node.
         what: the first part of error messages.
         in_full: use no parent.
+        deletes: False if another copy of these volumes is on its way, and needs its snapshots.
 
     Raises:
         OrchError: a node is unreachable or refuses. Later failures end the whole transfer.
@@ -54,11 +71,32 @@ async def send_snapshot(
             receiver.shown = ImageTransfer(volume=snapshot.volume, peer=node_name(registry.store, target))
             receivers.append(receiver)
         await _ask(streams, what, source, SnapshotCall(step=SnapshotCall.STEP_TAKE, snapshots=snapshots))
-        old = {name: outdated(registry.store, name, source, on_source[name] - {parents[name]}) for name in parents}
-        await delete_snapshots(streams, what, source, old)
+        if deletes:
+            old = {name: outdated(registry.store, name, source, on_source[name] - {parents[name]}) for name in parents}
+            await delete_snapshots(streams, what, source, old)
         for snapshot, receiver in zip(snapshots, receivers, strict=True):
             await _relay(streams, what, source, snapshot, receiver)
     return VolumeStandby(node_id=target, snapshot_id=snapshot_id, taken_at_unix_ms=now_ms)
+
+
+async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, volume: str, target: str) -> None:
+    """Keeps a volume's standby within its period until cancelled, while a move to a third node has the lock."""
+    store = registry.store
+    while True:
+        try:
+            with CancellationGuard():
+                group = await store.read_in_thread("", partial(group_of, store, volume))
+                if group.standby.node_id in ("", target):
+                    return
+                left_ms = group.standby.taken_at_unix_ms + group.period_ms - registry.clock.unix_ms()
+                await asyncio.sleep(min(left_ms, group.period_ms) / 1000)
+                streams = TransferStreams(registry, broker)
+                sent = await streams.run_unattended(send_snapshot(streams, group, group.standby.node_id, deletes=False))
+                with translate_errors(f"cannot update the standby of {volume}"):
+                    await store.update(partial(record_standby, group=group, standby=sent), reason="standby")
+        except OrchError as error:
+            _log.warning("standby.failed", volumes=[volume], reason=error)
+            await asyncio.sleep(defaults.STANDBY_MIN_PERIOD_MS / 1000)
 
 
 async def list_snapshots(

@@ -365,7 +365,11 @@ STANDBY_REPLACE_MS: Final = _group.add(
     "failures after which a standby is replaced", 300_000, "ms", "default", "a reboot must not cost a full copy"
 )
 STANDBY_SENDS_PER_NODE: Final = _group.add(
-    "snapshots that a node sends at once", 2, "count", "limit", "and as many first copies; it receives twice as many"
+    "snapshots that a node sends to another at once",
+    2,
+    "count",
+    "limit",
+    "and as many first copies; in all, it sends one more and receives twice as many",
 )
 STANDBY_SENDS: Final = _group.add(
     "snapshots that the leader relays at once", 8, "count", "limit", "and as many first copies, which take longer"

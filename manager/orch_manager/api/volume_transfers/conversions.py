@@ -28,7 +28,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, is_stopped
 from orch_model.volumes.protection import pool_problem
 from orch_proto import defaults
-from orch_proto.backups_pb2 import BackupFailure
+from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_CANARY,
@@ -82,7 +82,7 @@ class Conversion(Move):
                 await self._read(self._check_moment, plan, copies)  # measuring a large volume takes a while
                 replaced = await self._holds.take(plan, operation_id)
                 self._marked = plan.volumes
-                interrupted = BackupFailure(why="it was interrupted", advice="its data is unchanged")
+                interrupted = LastingFailure(why="it was interrupted", advice="its data is unchanged")
                 await self._record_failure(interrupted)
                 self._streams.say(f"Converting {', '.join(plan.volumes)} on {self._name(node_id)}")
                 replaced += await self._stop_users(plan, operation_id)
@@ -121,7 +121,7 @@ class Conversion(Move):
                 why = f"a release of {service.spec.annotations.name} is in progress"
                 raise FailedPrecondition(plan.what, why, "let it finish, or roll it back")
 
-    async def _record_failure(self, failure: BackupFailure) -> None:
+    async def _record_failure(self, failure: LastingFailure) -> None:
         failure.code = _STOPPED_USERS if self._marked else ""
         node_id = resolve(self._store, Node, self._request.target).id
 
@@ -152,7 +152,7 @@ class Conversion(Move):
         except OrchError as error:
             _log.warning("volume.conversion_failed", volume=self._request.name, reason=error)
             with suppress(OrchError):
-                await self._record_failure(BackupFailure(why=error.why, advice=error.advice))
+                await self._record_failure(LastingFailure(why=error.why, advice=error.advice))
             return False
         return True
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from orch_manager.api.volume_transfers import planning
@@ -13,7 +14,7 @@ from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.authorization.lookup import resolve
 from orch_manager.relay.transfer_streams import NodeEnd
 from orch_manager.standbys.groups import group_of_copies
-from orch_manager.standbys.sending import send_snapshot
+from orch_manager.standbys.sending import refresh_during_move, send_snapshot
 from orch_manager.state.protection import policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
@@ -38,6 +39,7 @@ from orch_rpc.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from orch_support.cancellation import first_error_group
 
 #: The most snapshots that a move sends before it stops the users. They may write as fast as it sends.
 _ROUNDS: Final = 4
@@ -199,9 +201,19 @@ class Move(Transfer):
         clock = self._leader.registry.clock
         for _ in range(_ROUNDS):
             started_s = clock.monotonic_s()
-            await self._send(plan)
+            await self._send_beside_standby(plan)
             if clock.monotonic_s() - started_s < _SHORT_ROUND_S:
                 break
+
+    async def _send_beside_standby(self, plan: Plan) -> None:
+        """A round can take hours, in which the source may be lost."""
+        with_standby = [name for name in plan.subvolumes if policies_of(self._store, name).standby_ms]
+        refresh = partial(refresh_during_move, self._leader.registry, self._leader.broker, target=plan.target)
+        async with first_error_group() as group:
+            refreshing = [group.create_task(refresh(name)) for name in with_standby[:1]]  # they share one
+            await self._send(plan)
+            for task in refreshing:
+                task.cancel()
 
     async def _send(self, plan: Plan) -> VolumeStandby:
         copies = [copy_on(self._store, name, plan.source) or new_copy(name, plan.source) for name in plan.subvolumes]

@@ -298,11 +298,13 @@ def suitable_targets(
     avoided: Collection[str] = (),
     *,
     for_standby: bool = False,
+    needs_room: bool = True,
 ) -> list[str]:
     """Returns the nodes that could take a node's copies and their users, that of their standby or the least busy first.
 
     Without a source, the users are the services that mount the volumes. `avoided` has the IDs of nodes that are
     about to be drained. A node is suitable `for_standby` even if it has a copy that must be kept.
+    Without `needs_room`, other tasks may have the reservations and ports that the users need.
 
     Raises:
         FailedPrecondition: there is none.
@@ -329,7 +331,7 @@ def suitable_targets(
             obstacles.append(_Rejection(-1, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif needs_pool and (problem := pool_problem(info.node)):
             obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))
-        elif obstacle := _obstacle(tasks, info):
+        elif obstacle := _obstacle(tasks, info, needs_room=needs_room):
             if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
                 for_stable.append((info.total, name, info.node.id))
             obstacles.append(_Rejection(0, *obstacle))
@@ -387,14 +389,16 @@ def _with_requirements(tasks: Iterable[Task]) -> list[tuple[Task, Requirements]]
     return [(task, Requirements.from_task(task)) for task in tasks if task.slot]
 
 
-def _obstacle(tasks: Sequence[tuple[Task, Requirements]], info: NodeInfo) -> tuple[str, str] | None:
+def _obstacle(
+    tasks: Sequence[tuple[Task, Requirements]], info: NodeInfo, *, needs_room: bool = True
+) -> tuple[str, str] | None:
     """Adds tasks to a node. Returns why one cannot run there, and what to do."""
     node = info.node.description.hostname
     for task, requirements in tasks:
         for kind, check in FILTERS:
             reason = check(requirements, info)
             is_excused = kind == "resource" and not task.id  # a replica that does not run now needs no room now
-            if not reason or is_excused:
+            if not reason or is_excused or (kind in ("resource", "host-port") and not needs_room):
                 continue
             advice = _constraint_advice(task, info.node) if kind == "constraint" else "choose another node"
             return f"{task.service_name} cannot run on {node} ({reason})", advice

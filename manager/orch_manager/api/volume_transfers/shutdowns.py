@@ -38,6 +38,7 @@ async def hand_over_volumes(parts: LeaderParts, node_id: str) -> list[str]:
     store = parts.registry.store
     if not parts.registry.is_leader:
         raise LeaderRequired(what)
+    await parts.registry.budget.admit_volume_writes(node_id)
     with translate_errors(what):
         await store.read_barrier()
     if not _is_stopping(store, node_id):
