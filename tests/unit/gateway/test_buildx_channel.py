@@ -20,6 +20,7 @@ from orch_gateway.docker.buildx import tunnels
 from orch_gateway.docker.buildx.channel import CallFailed, Channel
 from orch_proto.buildkit_pb2 import BytesMessage
 
+DATA, HEADERS, SETTINGS, CONTINUATION = 0, 1, 4, 9
 Peer = Callable[[tunnels.Tunnel], Coroutine[Any, Any, None]]
 
 
@@ -130,9 +131,20 @@ async def hang_up(tunnel: tunnels.Tunnel) -> None:
     await tunnel.read()
 
 
-async def break_the_framing(tunnel: tunnels.Tunnel) -> None:
-    await tunnel.write(bytes(9))  # data without a stream
-    await asyncio.Event().wait()
+def frame(kind: int, payload: bytes = b"", stream_id: int = 0) -> bytes:
+    return len(payload).to_bytes(3) + struct.pack(">BBI", kind, 0, stream_id) + payload
+
+
+def sending(data: bytes) -> Peer:
+    """Returns a peer that sends some bytes in small parts, and stays connected."""
+
+    async def send(tunnel: tunnels.Tunnel) -> None:
+        for start in range(0, len(data), 7):
+            await tunnel.write(data[start : start + 7])
+            await asyncio.sleep(0)
+        await asyncio.Event().wait()
+
+    return send
 
 
 @pytest.mark.parametrize(
@@ -142,7 +154,10 @@ async def break_the_framing(tunnel: tunnels.Tunnel) -> None:
         (answering(struct.pack(">?I", 1, 0)), "compressed"),
         (answering(struct.pack(">?I", 0, 1) + b"\xff"), "malformed"),
         (hang_up, "disconnected"),
-        (break_the_framing, "disconnected"),
+        (sending(frame(DATA)), "disconnected"),
+        (sending(frame(SETTINGS) + b"\xff\xff\xff" + bytes(6)), "disconnected"),  # the start of a frame of 16 MiB
+        (sending(frame(SETTINGS, struct.pack(">HI", 1, 0)) * 200), "disconnected"),
+        (sending(frame(SETTINGS) + frame(HEADERS, b" ", 1) + frame(CONTINUATION, b" ", 1) * 4), "disconnected"),
     ],
 )
 def test_a_violation_fails_the_calls(peer: Peer, why: str) -> None:
@@ -179,3 +194,13 @@ def test_a_peer_that_pings_without_reading_is_not_read_either() -> None:
         assert len(channel.connection.data_to_send()) < 1 << 20
 
     run(ping, scenario)
+
+
+def test_long_metadata_is_not_compressed() -> None:
+    """It would take minutes for a line of a megabyte in .dockerignore."""
+
+    async def scenario(channel: Channel) -> None:
+        channel.call("/t/Any", BytesMessage, [("pattern", "a" * 10_000)])
+        assert b"a" * 10_000 in channel.connection.data_to_send()
+
+    run(sending(b""), scenario)

@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, TypeVar
 from urllib.parse import unquote
 
 import grpc
+import hpack
 from google.protobuf.message import DecodeError, Message
 from h2 import events
 from h2.config import H2Configuration
@@ -35,6 +36,14 @@ _CALL_WINDOW_BYTES: Final = 512 * 1024
 _CONNECTION_WINDOW_BYTES: Final = 1 << 30
 #: How much is parsed in one turn of the event loop. It may consist of thousands of empty frames.
 _TURN_BYTES: Final = 32 * 1024
+_FRAME_HEADER_BYTES: Final = 9
+_FRAME_BYTES_MAX: Final = 16 * 1024
+_SETTINGS: Final = 4
+_CONTINUATION: Final = 9
+#: For the whole connection. Go's gRPC sends new settings whenever it raises its window, which it does a few times.
+_SETTINGS_BYTES_MAX: Final = 2048
+#: With its first frame, a block of headers may have 64 KiB. The errors of buildx carry a stack trace.
+_CONTINUATIONS_MAX: Final = 3
 _CODES: Final = {str(code.value[0]).encode(): code for code in grpc.StatusCode}
 
 
@@ -46,12 +55,53 @@ class CallFailed(Exception):  # noqa: N818
         self.code = code
 
 
+class _PlainEncoder(hpack.Encoder):
+    """Leaves out the Huffman code, which takes hpack quadratic time. The client chooses the length of some values."""
+
+    def encode(self, headers: Any, huffman: bool = False) -> bytes:  # noqa: FBT001, FBT002 -- hpack's signature
+        return super().encode(headers, huffman)
+
+
+class _FrameLimits:
+    """Refuses the frames that h2 would buffer, keep or work on without a limit. See RFC 9113, section 4.1."""
+
+    def __init__(self) -> None:
+        self._header = b""
+        self._payload_left_bytes = 0
+        self._settings_bytes = 0
+        self._continuations = 0
+
+    def check(self, data: bytes) -> None:
+        """Takes the next bytes of the connection, or raises `ProtocolError`."""
+        position = self._payload_left_bytes
+        while position < len(data):
+            missing_bytes = _FRAME_HEADER_BYTES - len(self._header)
+            self._header += data[position : position + missing_bytes]
+            if len(self._header) < _FRAME_HEADER_BYTES:
+                position = len(data)
+                break
+            size_bytes = int.from_bytes(self._header[:3])
+            self._check_frame(self._header[3], size_bytes)
+            self._header = b""
+            position += missing_bytes + size_bytes
+        self._payload_left_bytes = position - len(data)
+
+    def _check_frame(self, kind: int, size_bytes: int) -> None:
+        if kind == _SETTINGS:
+            self._settings_bytes += _FRAME_HEADER_BYTES + size_bytes
+        self._continuations = self._continuations + 1 if kind == _CONTINUATION else 0
+        is_repeated = self._settings_bytes > _SETTINGS_BYTES_MAX or self._continuations > _CONTINUATIONS_MAX
+        if size_bytes > _FRAME_BYTES_MAX or is_repeated:
+            raise ProtocolError
+
+
 class Channel:
     """An HTTP/2 connection over a tunnel. Calls make progress while `run` runs."""
 
     def __init__(self, tunnel: Tunnel) -> None:
         self._tunnel = tunnel
         self.connection = H2Connection(H2Configuration(client_side=True))
+        self.connection.encoder = _PlainEncoder()
         self.connection.initiate_connection()
         self.connection.update_settings(
             {SettingCodes.INITIAL_WINDOW_SIZE: _CALL_WINDOW_BYTES, SettingCodes.ENABLE_PUSH: 0}
@@ -102,8 +152,10 @@ class Channel:
                 await self._tunnel.write(data)
 
     async def _receive(self) -> None:
+        limits = _FrameLimits()
         with suppress(ProtocolError):
             while data := await self._tunnel.read():
+                limits.check(data)
                 for start in range(0, len(data), _TURN_BYTES):
                     for event in self.connection.receive_data(data[start : start + _TURN_BYTES]):
                         self._dispatch(event)

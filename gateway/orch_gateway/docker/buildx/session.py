@@ -18,6 +18,8 @@ from orch_model.images.registries import DEFAULT_REGISTRY
 from orch_proto import buildkit_pb2 as buildkit
 from orch_proto.node_pb2 import RegistryLogin
 
+#: Each is a header, and all are encoded in one turn of the event loop.
+_PATTERNS_MAX: Final = 10_000
 _ABSENT: Final = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED)
 
 
@@ -45,7 +47,14 @@ class BuildxSession:
     def diff_copy(
         self, directory: str, *, paths: Sequence[str] = (), excluded: Sequence[str] = ()
     ) -> Call[buildkit.Packet]:
-        """Starts the transfer of a directory, or of some paths in it. The client resolves links in those paths."""
+        """Starts the transfer of a directory, or of some paths in it. The client resolves links in those paths.
+
+        Raises:
+            InvalidArgument: there are too many paths and patterns.
+        """
+        if len(paths) + len(excluded) > _PATTERNS_MAX:
+            why = f".dockerignore and the Dockerfile name more than {_PATTERNS_MAX} paths"
+            raise InvalidArgument("cannot ask buildx for the build context", why, "use wildcards")
         metadata = []
         for key, values in (("dir-name", [directory]), ("followpaths", paths), ("exclude-patterns", excluded)):
             metadata.append((f"{key}-encoded", "1"))

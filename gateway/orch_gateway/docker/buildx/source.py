@@ -13,7 +13,6 @@ from orch_gateway.docker.buildx.options import LOCAL
 from orch_gateway.docker.buildx.progress import JobProgress
 from orch_gateway.docker.buildx.session import BuildxSession
 from orch_gateway.docker.buildx.transfer import DirectoryTransfer
-from orch_model.builds.file_patterns import RULES_MAX
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX, IGNORE_BYTES_MAX
 from orch_model.builds.spec import decode_dockerfile
 from orch_proto.node_pb2 import RegistryLogin
@@ -175,6 +174,4 @@ def _patterns(ignore_file: bytes) -> list[str]:
         negation = "!" if text.startswith("!") else ""
         if path := posixpath.normpath(text.removeprefix("!").strip()).lstrip("/"):
             patterns.append(negation + path)
-    if len(patterns) > RULES_MAX:
-        raise InvalidArgument("cannot use .dockerignore", f"it has more than {RULES_MAX} lines", "use wildcards")
     return patterns
