@@ -114,7 +114,7 @@ class Job:
             raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
 
     def result_of(self, index: int) -> StageState:
-        """Waits for an earlier stage. It was started first, so this cannot deadlock.
+        """Waits for an earlier stage. The pool starts the stages in order, so this cannot deadlock.
 
         Raises:
             StageStopped: that stage has failed.

@@ -20,7 +20,7 @@ from orch_manager.forwarding.leader import LeaderLocation, LeaderTracker
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
-from orch_rpc.errors import OutcomeUnknown, Unavailable, from_rpc_error, is_from_orch
+from orch_rpc.errors import InvalidArgument, OutcomeUnknown, Unavailable, from_rpc_error, is_from_orch
 from orch_rpc.method_access import Method
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
@@ -92,7 +92,7 @@ class _LeaderSearch:
 class _RepeatableRequests:
     """The requests of a stream. Only the first is kept, so a caller cannot fill the memory."""
 
-    def __init__(self, first: bytes | None, others: AsyncIterator[bytes]) -> None:
+    def __init__(self, first: bytes, others: AsyncIterator[bytes]) -> None:
         self._first = first
         self._others = others
         # Cancelling a read would break the caller's stream, so this one outlasts a failed attempt.
@@ -102,8 +102,6 @@ class _RepeatableRequests:
 
     async def from_start(self) -> AsyncIterator[bytes]:
         """Yields the requests for one attempt."""
-        if self._first is None:
-            return
         yield self._first
         second = await asyncio.shield(self._second)
         if second is None:
@@ -116,6 +114,15 @@ class _RepeatableRequests:
     def close(self) -> None:
         """Ends the read that may still wait."""
         self._second.cancel()
+
+
+async def _first_request(requests: AsyncIterator[bytes]) -> bytes:
+    """Nobody has authorised the call yet, so it must not be able to wait for ever."""
+    try:
+        async with asyncio.timeout(defaults.NODE_CALL_TIMEOUT_MS / 1000):
+            return await anext(requests)
+    except (StopAsyncIteration, TimeoutError):
+        raise InvalidArgument(_NOT_FORWARDED, "the call has no request") from None
 
 
 class Forwarder:
@@ -199,7 +206,7 @@ class Forwarder:
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
         # If a refusal overtakes the caller's first request, gRPC reports an internal error to it instead.
-        first = await anext(requests, None)
+        first = await _first_request(requests)
         search = _LeaderSearch(self._leader, method, context, self._wait_s)
         with closing(_RepeatableRequests(first, requests)) as repeatable:
             while True:

@@ -17,6 +17,7 @@ from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder, LocalStreamHandler
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.leader_check import LeaderCheck
+from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.method_access import Method, ServedBy, method_at
 from orch_rpc.servers import END_OF_STREAM, Interceptor, as_coroutine, with_behaviour
@@ -145,7 +146,7 @@ def _leader_only(local: Any, leader: LeaderTracker) -> Any:
             raise
 
     async def handle_stream(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-        await anext(requests, None)  # a refusal that overtakes it would arrive as an internal error
+        await wait_for_first_request(requests)
         await refuse(context)
         yield b""  # never reached, but it makes this a generator
 
