@@ -81,7 +81,9 @@ async def send_snapshot(
 
 async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, volume: str, target: str) -> None:
     """Keeps a volume's standby within its period until cancelled, while a move to a third node has the lock."""
-    store = registry.store
+    store, what = registry.store, f"cannot update the standby of {volume}"
+    # Only the snapshots of this loop are deleted. An earlier one may be the parent of the move's.
+    own: set[str] = set()
     while True:
         try:
             with CancellationGuard():
@@ -92,8 +94,12 @@ async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, vo
                 await asyncio.sleep(min(left_ms, group.period_ms) / 1000)
                 streams = TransferStreams(registry, broker)
                 sent = await streams.run_unattended(send_snapshot(streams, group, group.standby.node_id, deletes=False))
-                with translate_errors(f"cannot update the standby of {volume}"):
+                with translate_errors(what):
                     await store.update(partial(record_standby, group=group, standby=sent), reason="standby")
+                replaced, own = dict.fromkeys(group.volumes, own), {sent.snapshot_id}
+                for node_id in (group.node_id, sent.node_id):
+                    streams = TransferStreams(registry, broker)
+                    await streams.run_unattended(delete_snapshots(streams, what, node_id, replaced))
         except OrchError as error:
             _log.warning("standby.failed", volumes=[volume], reason=error)
             await asyncio.sleep(defaults.STANDBY_MIN_PERIOD_MS / 1000)

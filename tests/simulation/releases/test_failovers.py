@@ -334,6 +334,7 @@ async def test_the_standby_stays_fresh_during_a_long_move(world: World) -> None:
         await asyncio.sleep(10)
         for volume in (DATA, LOGS):
             assert world.manager.registry.clock.unix_ms() - current(world, volume).standby.taken_at_unix_ms < 75_000
+        assert max(len(old.snapshots), len(standby.snapshots)) <= 2 * 4
     await moving
     await asyncio.sleep(90)
     assert serves(third)

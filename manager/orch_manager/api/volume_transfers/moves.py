@@ -33,7 +33,7 @@ from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.node_pb2 import ImageTransfer, RelayCall, VolumeReport
-from orch_proto.objects_pb2 import Node, VolumeStandby
+from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
 from orch_rpc.errors import (
     FailedPrecondition,
     ResourceExhausted,
@@ -206,11 +206,13 @@ class Move(Transfer):
                 break
 
     async def _send_beside_standby(self, plan: Plan) -> None:
-        """A round can take hours, in which the source may be lost."""
-        with_standby = [name for name in plan.subvolumes if policies_of(self._store, name).standby_ms]
+        """Sends a round, and keeps the standbys fresh meanwhile. It can take hours, in which the source may die."""
         refresh = partial(refresh_during_move, self._leader.registry, self._leader.broker, target=plan.target)
+        # The volumes of a group share their snapshot.
+        standbys = {name: (copy_on(self._store, name, plan.source) or VolumeCopy()).standby for name in plan.subvolumes}
+        one_of_each = {each.snapshot_id: name for name, each in standbys.items() if each.snapshot_id}
         async with first_error_group() as group:
-            refreshing = [group.create_task(refresh(name)) for name in with_standby[:1]]  # they share one
+            refreshing = [group.create_task(refresh(name)) for name in one_of_each.values()]
             await self._send(plan)
             for task in refreshing:
                 task.cancel()
