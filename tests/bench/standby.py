@@ -28,6 +28,7 @@ from bench.playground_setup import summary
 from bench.volume_transfer import shell, ssh_server
 from cluster.playground_driver import Playground, wait_for
 from cluster.standbys import snapshots_on, standby_of, standby_playground
+from orch_agent.volumes.btrfs import subvolumes
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 
 SOURCE, TARGET = 2, 3
@@ -141,6 +142,29 @@ def during(spans: list[Span], windows: list[Span]) -> list[float]:
     return [length for start, length in spans if any(0 <= start - begin <= width for begin, width in windows)]
 
 
+def age(playground: Playground, snapshots: int) -> None:
+    """Takes and deletes snapshots as a standby would, with a few transactions between them."""
+    staging = playground.node_layout(SOURCE).state_dir / "volumes/.pool/staging"
+    playground.orch("exec", "--detach", "bench_pool", "sh", "-c", f"pgbench -n -R 200 -T {LIMIT_S} & echo $! >/tmp/pid")
+    for number in range(snapshots):
+        subvolumes.snapshot(staging.parents[1] / "bench_pool/_data", staging / f"aged{number}", read_only=True)
+        subvolumes.remove(staging / f"aged{number - 1}")
+        time.sleep(0.05)
+    subvolumes.remove(staging / f"aged{snapshots - 1}")
+    run_in(playground, "pool", "kill $(cat /tmp/pid)")
+
+
+def move_downtime_s(playground: Playground) -> float:
+    """Moves the database under load. Returns the time from the last sign of its old task to the start of the new."""
+    playground.orch("exec", "--detach", "bench_pool", "pgbench", "-n", "-R", "200", "-T", str(LIMIT_S))
+    ticks = "while date +%s.%N >>/data/ticks; do sleep 0.01; done"
+    playground.orch("exec", "--detach", "bench_pool", "sh", "-c", ticks)
+    playground.orch("volume", "move", "bench_pool", f"node-{TARGET}", limit_s=LIMIT_S)
+    (task,) = playground.wait_running("bench_pool", 1)
+    stopped_s = float(run_in(playground, "pool", "tail -n 1 /data/ticks"))
+    return float(task.status.container.started_at_unix_ms) / 1000 - stopped_s
+
+
 def main() -> None:
     """Prints the figures."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -148,6 +172,7 @@ def main() -> None:
     parser.add_argument("--mib", type=int, default=1024, help="size of the database")
     parser.add_argument("--seconds", type=int, default=10, help="of each measurement of the commit rate")
     parser.add_argument("--period", type=int, default=30, help="seconds; a round has to fit into it")
+    parser.add_argument("--age", type=int, default=0, help="snapshots to take and delete first")
     options = parser.parse_args()
     busybox = shutil.which("busybox")
     assert busybox is not None, "install busybox-static"
@@ -158,6 +183,7 @@ def main() -> None:
         playground.orch("node", "update", "--availability", "active", "node-3")
         for name in ("plain", "pool"):
             start_database(playground, name, options.mib)
+        age(playground, options.age)
         commit_rates(playground, min(options.rounds, 3), options.seconds)
         playground.orch("exec", "--detach", "bench_pool", "python3", "-c", TICKER)
         with probing(playground) as reads:
@@ -187,6 +213,7 @@ def main() -> None:
         print(f"freeze {summary([max(during(gaps, [window]), default=0) for window in ours])}")
         for name, periods in windows.items():
             print(f"read from the leader, {name}: {summary(during(reads, periods))}")
+        print(f"downtime of a move under load: {move_downtime_s(playground):.1f} s")
         comparison.report("Send an increment to a standby", "btrfs send through ssh", ours_s, theirs_s)
 
 

@@ -1,0 +1,26 @@
+"""Pools, snapshots and fences on the kernel of Debian 12, which is the oldest that they support."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from guest.own_tests import run_tests
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(700)]
+
+
+def test_pools_streams_and_fences(tmp_path: Path) -> None:
+    """The guest has too little memory for the writer of 10 GB."""
+    tests = (
+        "tests/runtime/test_btrfs_pool.py",
+        "tests/runtime/test_snapshot_streams.py",
+        "tests/network/test_fence.py",
+    )
+    run_tests(tmp_path, *tests, "-k", "'not full_speed'")
+
+
+def test_standbys_under_load_are_sound(tmp_path: Path) -> None:
+    """Two copies of each database pass their checks."""
+    run_tests(tmp_path, "tests/cluster/test_volume_standby_consistency.py", setup="export ORCH_TEST_STANDBY_ROUNDS=2")
