@@ -11,7 +11,7 @@ from urllib.parse import quote_plus, urlsplit
 import grpc
 from google.protobuf.message import Message
 
-from orch import FailedPrecondition
+from orch import FailedPrecondition, InvalidArgument
 from orch_gateway.docker.buildx.channel import Call, CallFailed, Channel
 from orch_gateway.docker.buildx.limits import waiting_for
 from orch_model.images.registries import DEFAULT_REGISTRY
