@@ -11,6 +11,7 @@ from orch._builds.source import BuildSource
 from orch._builds.transports import RelayLost, Transport
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build, BuildResult
+from orch_rpc.errors import OutcomeUnknown, Unavailable
 
 _LOSSES_MAX: Final = 2
 
@@ -26,7 +27,10 @@ async def run_to_end(run: Build, source: BuildSource, transport: Transport, prog
         except WholeContextNeeded:
             whole = True
             await progress.start_again("the node needs the whole context")
-        except RelayLost:
+        except (OutcomeUnknown, Unavailable) as error:
+            # After a loss, the next attempt may still meet the former leader.
+            if not losses and not isinstance(error, RelayLost):
+                raise
             losses += 1
             is_upload = request.get("archive") and not request["url"]  # which can be read only once
             if is_upload or losses > _LOSSES_MAX:

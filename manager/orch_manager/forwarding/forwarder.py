@@ -235,11 +235,19 @@ class Forwarder:
         call = self._channels.get(parse_address(address)).stream_stream(method.path, None, None)(
             requests, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
         )
-        # A frozen or partitioned leader leaves the stream open and silent.
-        moved = asyncio.create_task(self._leader.wait_until_replaced(address), name="leader-moved")
+        has_answered = False
+
+        async def wait_until_replaced() -> None:
+            """A frozen or partitioned leader leaves the stream open and silent."""
+            await self._leader.wait_until_replaced(address)
+            if not has_answered:  # a refusal may be on its way, which allows another attempt
+                await asyncio.sleep(_FORMER_LEADER_WAIT_S)
+
+        moved = asyncio.create_task(wait_until_replaced(), name="leader-moved")
         moved.add_done_callback(lambda _: call.cancel())
         try:
             async for response in call:
+                has_answered = True
                 yield response
         except asyncio.CancelledError:
             task = asyncio.current_task()

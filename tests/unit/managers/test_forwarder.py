@@ -17,6 +17,7 @@ from orch_consensus.quorum import Quorum
 from orch_etcd.quorum import EtcdQuorum
 from orch_manager.clock import SystemClock
 from orch_manager.errors import LeaderRequired
+from orch_manager.forwarding import forwarder
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import LeaderTracker
@@ -202,8 +203,11 @@ def test_rejected_call_is_retried_on_new_leader() -> None:
 
 
 @pytest.mark.parametrize(("elected", "name"), [(1, b"here"), (4, b"there")])
+@pytest.mark.parametrize("after_s", [0.001, 0.1])
 @pytest.mark.parametrize("presumed", [None, 2, 3], ids=["none", "dead", "deposed"])
-def test_a_stream_waits_for_the_election(presumed: int | None, elected: int, name: bytes) -> None:
+def test_a_stream_waits_for_the_election(
+    presumed: int | None, after_s: float, elected: int, name: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The new leader gets every request once, also if it is the manager that was to forward them."""
 
     async def reject(_request: bytes, context: Any) -> bytes:
@@ -216,9 +220,10 @@ def test_a_stream_waits_for_the_election(presumed: int | None, elected: int, nam
     async def scenario() -> None:
         deposed, deposed_address = await serve(reject)
         successor, successor_address = await serve(answer)
+        monkeypatch.setattr(forwarder, "_FORMER_LEADER_WAIT_S", 20)  # for a busy machine
         scene = ForwardingSetup("127.0.0.1:1", deposed_address, successor_address)
         scene.leads(presumed)
-        asyncio.get_running_loop().call_later(0.1, scene.leads, elected)
+        asyncio.get_running_loop().call_later(after_s, scene.leads, elected)
         assert await scene.converse() == [name + b" 1", name + b" 2", name + b" 3"]
         await deposed.stop(None)
         await successor.stop(None)
