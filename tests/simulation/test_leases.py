@@ -202,6 +202,15 @@ async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(rig: LeaseRi
     await pause.__aexit__(None, None, None)
 
 
+@simulated
+async def test_a_pause_waits_for_a_node_that_has_yet_to_find_the_new_leader(rig: LeaseRig) -> None:
+    """The manager that an upgrade stops may be the second in a row."""
+    rig.elect()
+    asyncio.get_running_loop().call_later(2, rig.connect)
+    async with rig.leases.paused("cannot migrate"):
+        assert rig.fences["first"] == math.inf
+
+
 @pytest.mark.long
 @simulated
 async def test_a_datastore_that_cannot_write_keeps_the_leases(rig: LeaseRig) -> None:

@@ -16,6 +16,7 @@ from orch_consensus.quorum import MemberStatus
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state.protection import has_enough_managers, policies_of
+from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import CURRENT, copy_on, known_state, node_name
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import copy_of
@@ -24,7 +25,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest, ManagerMessage
-from orch_proto.objects_pb2 import VolumeCopy
+from orch_proto.objects_pb2 import Node, VolumeCopy
 from orch_rpc.errors import Unavailable
 from orch_support import loggers
 from orch_support.waiting import wait_until
@@ -206,7 +207,7 @@ class Leases:
 
     @asynccontextmanager
     async def paused(self, what: str) -> AsyncIterator[None]:
-        """Lifts the fences of all attached nodes during a block that takes the quorum away.
+        """Lifts the fences of all nodes that are up during a block that takes the quorum away.
 
         Nothing records a pause, so the end of the block and any new leader both bring the leases back.
 
@@ -236,7 +237,8 @@ class Leases:
     async def _lift_all(self, *, but: str = "") -> list[str]:
         """Returns the names of the nodes that have not lifted their fences in time."""
         copies = (copy for copy in self._store.all(VolumeCopy) if copy.is_leased or has_failover(self._store, copy))
-        nodes = {copy.node_id for copy in copies if copy.node_id in self._sessions} - {but}
+        # Just after an election, a node that is up may have no session yet.
+        nodes = {copy.node_id for copy in copies if node_is_up(self._store.get(Node, copy.node_id))} - {but}
         self._unlifted |= nodes
         for node_id in nodes:
             self.prompt(node_id)
