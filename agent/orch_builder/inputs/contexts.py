@@ -2,7 +2,7 @@
 
 A context is stored under a key derived from a client secret. `tree/` holds the files. `index.json` holds their digests
 and the client's listing, with each file's size, inode and timestamps. As in git, a file whose entry is unchanged is
-assumed to have the same content.
+assumed to have the same content. `digests.json` holds the digests of the sources of COPY steps.
 
 The index is removed while the tree is updated, so an interrupted upload starts over. Nothing is synced to disk, so the
 index is only valid until the next reboot.
@@ -25,6 +25,7 @@ import msgspec
 from orch_builder.errors import BuildError
 from orch_images import files
 from orch_images.layers.safe_path import NEW_FILE, SafeRoot, is_plain_name, name_on_disk
+from orch_images.remembered_digests import RememberedDigests
 from orch_kernel.private_root import outside
 from orch_kernel.process import boot_id
 from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
@@ -95,6 +96,8 @@ class BuildContext:
     #: The known SHA-256 digests of files, by path.
     digests: Mapping[str, str] = field(default_factory=dict)
     label: str = "the build context"
+    #: Only for a context that the node keeps.
+    remembered: RememberedDigests | None = None
 
 
 def context_key(owner: str, path: str) -> str:
@@ -205,7 +208,9 @@ class ReceivedContext:
             BuildError: the content exceeds the size limit for a context.
             DiskFull: there is not enough space.
         """
+        remembered = RememberedDigests(self.directory)
         if self._changed or needed:
+            remembered.forget()
             (self.directory / _INDEX).unlink(missing_ok=True)
             if self._changed and not self._old:  # Without an index, nothing is known about the files that are there.
                 files.remove_tree(self._tree)
@@ -221,7 +226,7 @@ class ReceivedContext:
                     remaining_bytes -= size
                 self._set_directory_metadata(root)
             self._write_index()
-        return BuildContext(self._tree, self._digests, label)
+        return BuildContext(self._tree, self._digests, label, remembered)
 
     def _reshape(self, root: SafeRoot) -> None:
         """Removes entries that were deleted or changed type, and creates directories and links."""

@@ -13,6 +13,7 @@ from orch_builder.inputs.contexts import BuildContext
 from orch_images.digests import CHUNK_BYTES
 from orch_images.layers import xattrs
 from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
+from orch_images.remembered_digests import RememberedDigests
 from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
 
 
@@ -40,6 +41,7 @@ class SourceTree:
         directory: str = "",
         digests: Mapping[str, str] | None = None,
         excluded: IgnoreRules | None = None,
+        remembered: RememberedDigests | None = None,
     ) -> None:
         """Wraps a tree.
 
@@ -49,7 +51,9 @@ class SourceTree:
             directory: the host directory that `digests` is relative to, with a trailing slash.
             digests: known file digests, by path.
             excluded: patterns to skip, relative to each copied directory.
+            remembered: the results of `digest` from earlier builds.
         """
+        self.remembered = remembered
         self._tree = tree
         self._label = label
         self._directory = directory
@@ -165,7 +169,9 @@ class SourceTree:
 def context_tree(context: BuildContext) -> SourceTree:
     """Returns the source tree of a build context."""
     tree = MergedTree((str(context.path),))
-    return SourceTree(tree, label=context.label, directory=f"{context.path}/", digests=context.digests)
+    return SourceTree(
+        tree, label=context.label, directory=f"{context.path}/", digests=context.digests, remembered=context.remembered
+    )
 
 
 def digest(tree: SourceTree, sources: Iterable[Source], attributes: Attributes) -> str:

@@ -66,11 +66,12 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         copying.run(plan, LayerWriter(str(directory / "diff"), lower), DEFAULT_UNPACK_LIMITS)
 
     content_digest = partial(sources.digest, tree, found, attributes)
-    if origin.chain_id and not item.heredocs:  # Hashing a large stage again would be most of a warm build.
+    is_all_from_tree = not item.heredocs and not (item.keyword == "ADD" and any(map(_is_remote, words[:-1])))
+    if origin.tree.remembered and is_all_from_tree:
         chmod = job.expanded(state, item, item.flags.get("chmod", ""))
         paths = [(source.name, source.node.path) for source in found]
         subject = [paths, item.repeated.get("exclude"), attributes.uid, attributes.gid, chmod]
-        content = job.store.layers.remembered_digest(origin.chain_id, subject, content_digest)
+        content = origin.tree.remembered.get(subject, content_digest)
     else:
         content = content_digest()
     key = {
@@ -81,6 +82,10 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         "how": [plan.parents, [source.unpack for source in found]],
     }
     return PreparedStep(key, write, has_client_times=origin.is_context)
+
+
+def _is_remote(word: str) -> bool:
+    return git_source.is_git(word) or fetching.is_remote(word)
 
 
 def _is_download(word: str) -> bool:

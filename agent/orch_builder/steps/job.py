@@ -204,5 +204,6 @@ class Job:
         else:
             chains = self.image(name, stage.platform).chain_ids
             label = f"the image {name}"
-        tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), label=label)
+        remembered = self.store.layers.remembered_digests(chains[-1]) if chains else None
+        tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), label=label, remembered=remembered)
         return SourceLocation(tree, chains[-1] if chains else "", is_context=False)

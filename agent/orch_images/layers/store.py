@@ -16,8 +16,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-import msgspec
-
 from orch_images import digests, files
 from orch_images.digests import ByteSource, HashingReader
 from orch_images.errors import ArchiveRefused, DigestMismatch, StoreCorrupt
@@ -25,6 +23,7 @@ from orch_images.layers.pack import write_layer
 from orch_images.layers.tar_record import TarRecorder, is_recorded, write_recorded
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import DEFAULT_UNPACK_LIMITS, UnpackLimits
+from orch_images.remembered_digests import RememberedDigests
 from orch_images.tar.compression import open_decompressed
 from orch_images.tar.read_ahead import ReadAhead
 from orch_images.tar.reader import TarStream
@@ -34,8 +33,6 @@ from orch_support.state_files import sync_directory, write_file
 _NAME_CHARACTERS = 13  # 65 bits in base 32; `get` detects collisions
 _DESCRIPTION = "layer.json"
 _TREE = "diff"
-_DIGESTS = "digests.json"
-_DIGESTS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,21 +165,9 @@ class LayerStore:
         path = self._directory(layer.chain_id) / _DESCRIPTION
         write_file(path, json.dumps(asdict(layer)).encode(), durable=self._durable)
 
-    def remembered_digest(self, chain_id: str, subject: object, compute: Callable[[], str]) -> str:
-        """Returns a digest of files in the chain that ends with a layer. They never change, so it is computed once.
-
-        `subject` is a JSON value with everything else that the digest depends on. The latest digests are kept.
-        """
-        path = self._directory(chain_id) / _DIGESTS
-        key = digests.of_bytes(json.dumps(subject).encode())
-        try:
-            known = msgspec.json.decode(path.read_bytes(), type=dict[str, str])
-        except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
-            known = {}
-        if key not in known:
-            known[key] = compute()
-            write_file(path, json.dumps(dict(list(known.items())[-_DIGESTS_MAX:])).encode(), durable=False)
-        return known[key]
+    def remembered_digests(self, chain_id: str) -> RememberedDigests:
+        """Returns the digests of files in the chain that ends with a layer. Those files never change."""
+        return RememberedDigests(self._directory(chain_id))
 
     def write(self, chain_id: str, write: Callable[[bytes], object]) -> None:
         """Streams a layer's tar to `write`: the original if it was recorded, and a newly packed one otherwise.
