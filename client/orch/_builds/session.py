@@ -127,14 +127,18 @@ class ClientSession:
             await self._send(protocol.frame(protocol.LAST))
 
     async def _send_files(self, chunks: AsyncGenerator[bytes]) -> None:
-        frames = bytearray()  # small files share a write
+        """Fills each write up to the size of a relay's message. A larger one would take a second message."""
+        frames: list[bytes] = []
+        size_bytes = 0
         async with aclosing(chunks):
             async for chunk in chunks:
-                frames += protocol.frame(protocol.PART if chunk else protocol.LAST, chunk)
-                if len(frames) >= defaults.RELAY_CHUNK_BYTES:
-                    await self._send(bytes(frames))
-                    frames.clear()
-        await self._send(bytes(frames))
+                frame = protocol.frame(protocol.PART if chunk else protocol.LAST, chunk)
+                if frames and size_bytes + len(frame) > defaults.RELAY_CHUNK_BYTES:
+                    await self._send(b"".join(frames))
+                    frames, size_bytes = [], 0
+                frames.append(frame)
+                size_bytes += len(frame)
+        await self._send(b"".join(frames))
 
     def _requested_files(self, need: object) -> tuple[str, list[int] | None]:
         """Returns the context and the positions that the node requests. Only listed regular files are sent."""
