@@ -1,10 +1,11 @@
-"""Finds the volumes with ``failover`` that orch does not switch to their standby by itself."""
+"""Finds the volumes that have failed over, and those with ``failover`` that orch does not switch by itself."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from shlex import quote
 
+from orch_model.events import FAILED_OVER
 from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
@@ -44,6 +45,26 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
             f"Bring {node} back, which loses nothing, or go on from the standby.",
             f"orch volume failover {quote(trouble.volume)}",
             stack=stack,
+        )
+
+
+def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields a notice for each. The service is well again, but people must learn that it has lost writes."""
+    since_ms = snapshot.now_unix_ms - defaults.STATUS_FAILOVER_MS
+    for event in snapshot.events:
+        if event.action != FAILED_OVER or event.timestamp_unix_ms < since_ms:
+            continue
+        yield ClusterProblem(
+            f"volume/{event.object_name}/failover/{event.timestamp_unix_ms}",
+            Severity.WARNING,
+            "volume",
+            event.object_name,
+            f"failed over {event.reason}",
+            "whatever was written after that time is not in the volume",
+            "If the old node returns, its diverged copy has those writes. This notice ends by itself.",
+            "orch volume ls",
+            since_unix_ms=event.timestamp_unix_ms,
+            stack=stack_of_volume(snapshot, event.object_name),
         )
 
 

@@ -7,11 +7,10 @@ from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final, get_args
 
-from orch_model.events import FAILED_OVER
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_rollback, version_has_run
 from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
-from orch_model.status.failover_problems import failover_problems
+from orch_model.status.failover_problems import failover_problems, recent_failovers
 from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
     ClusterProblem,
@@ -105,7 +104,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_ignored_devices(snapshot),
         *_uncopied_images(snapshot),
         *_volumes(snapshot),
-        *_failovers(snapshot),
+        *recent_failovers(snapshot),
     ]
     unique = {each.key: each for each in found}.values()
     return sorted(unique, key=lambda each: (-each.severity, _KINDS.index(each.kind), each.name, each.key))
@@ -345,28 +344,6 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             advice = "Correct or remove the specification."
             command = f"orch node inspect {quote(name)}"
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
-
-
-def _failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """The service is well again, but people must learn that it has lost writes."""
-    since_ms = snapshot.now_unix_ms - defaults.STATUS_FAILOVER_MS
-    for event in snapshot.events:
-        if event.action != FAILED_OVER or event.timestamp_unix_ms < since_ms:
-            continue
-        mounts = ((each, mount) for each in snapshot.services.values() for mount in each.spec.task.container.mounts)
-        user = next((each for each, mount in mounts if mount.source == event.object_name), None)
-        yield ClusterProblem(
-            f"volume/{event.object_name}/failover/{event.timestamp_unix_ms}",
-            _WARNING,
-            "volume",
-            event.object_name,
-            f"failed over {event.reason}",
-            "whatever was written after that time is not in the volume",
-            "If the old node returns, its diverged copy has those writes. This notice ends by itself.",
-            "orch volume ls",
-            since_unix_ms=event.timestamp_unix_ms,
-            stack=snapshot.stack_name(user) if user else "",
-        )
 
 
 def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:
