@@ -145,7 +145,9 @@ def during(spans: list[Span], windows: list[Span]) -> list[float]:
 def age(playground: Playground, snapshots: int) -> None:
     """Takes and deletes snapshots as a standby would, with a few transactions between them."""
     staging = playground.node_layout(SOURCE).state_dir / "volumes/.pool/staging"
-    playground.orch("exec", "--detach", "bench_pool", "sh", "-c", f"pgbench -n -R 200 -T {LIMIT_S} & echo $! >/tmp/pid")
+    playground.orch(
+        "exec", "--detach", "bench_pool", "sh", "-c", f"echo $$ >/tmp/pid; exec pgbench -nR 200 -T {LIMIT_S}"
+    )
     for number in range(snapshots):
         subvolumes.snapshot(staging.parents[1] / "bench_pool/_data", staging / f"aged{number}", read_only=True)
         subvolumes.remove(staging / f"aged{number - 1}")
@@ -183,7 +185,8 @@ def main() -> None:
         playground.orch("node", "update", "--availability", "active", "node-3")
         for name in ("plain", "pool"):
             start_database(playground, name, options.mib)
-        age(playground, options.age)
+        if options.age:
+            age(playground, options.age)
         commit_rates(playground, min(options.rounds, 3), options.seconds)
         playground.orch("exec", "--detach", "bench_pool", "python3", "-c", TICKER)
         with probing(playground) as reads:
