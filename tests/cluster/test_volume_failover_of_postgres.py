@@ -75,6 +75,8 @@ def test_the_application_answers_again_and_a_notification_has_the_time(tmp_path:
         cluster.orch("notify", "add", f"http://{hook.address}/hook")
         cluster.orch("volume", "create", "--node", cluster.node_layout(old).hostname, "shop_data")
         cluster.deploy("shop", STACK.replace("ACKS", str(acks)), limit_s=180)
+        wait_for_standby(cluster, "shop_data", 180)  # the conversion to btrfs restarts the database
+        cluster.wait_running("shop_db", 1, 60)
         sql("CREATE TABLE orders (at numeric DEFAULT extract(epoch FROM clock_timestamp()))")
         wait_for(lambda: len(acknowledged()) > 100, "the first commits", 60)
         wait_for_standby(cluster, "shop_data", 180)

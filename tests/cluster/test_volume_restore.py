@@ -76,7 +76,7 @@ def test_a_restore_can_be_undone(cluster: Playground) -> None:
     write(cluster, "later")
     output = cluster.orch("volume", "restore", "shop_data").stderr
     assert rows(cluster) == {"saved"}
-    assert "a restore has replaced" in cluster.orch("status", ok=False).stdout
+    assert "a restore or a failover has replaced" in cluster.orch("status", ok=False).stdout
     cluster.orch("volume", "prune", "--all", "--force")
     cluster.orch("stack", "stop", "shop")
     follow(cluster, output, "To go back to it")
