@@ -217,7 +217,8 @@ def main() -> None:
         for name, periods in windows.items():
             print(f"read from the leader, {name}: {summary(during(reads, periods))}")
         print(f"downtime of a move under load: {move_downtime_s(playground):.1f} s")
-        comparison.report("Send an increment to a standby", "btrfs send through ssh", ours_s, theirs_s)
+        if not options.age:  # the chart has one bar for it
+            comparison.report("Send an increment to a standby", "btrfs send through ssh", ours_s, theirs_s)
 
 
 if __name__ == "__main__":
