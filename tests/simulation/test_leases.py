@@ -6,12 +6,14 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from orch_agent.errors import TaskFailure
+from orch_consensus.engine import Member
 from orch_consensus.errors import ConsensusError, DatastoreError
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, VolumeCopy
@@ -200,6 +202,21 @@ async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(rig: LeaseRi
     await asyncio.sleep(3)
     assert rig.copy.is_leased
     await pause.__aexit__(None, None, None)
+
+
+@simulated
+async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back(rig: LeaseRig) -> None:
+    """One manager is down, and the leader's daemon is stopped. It hands over just before the quorum goes with it."""
+    async with rig.leases.paused("cannot stop"):
+        status = rig.engine.status
+        down = Member(99, "node2", "")
+        rig.engine.status = lambda: replace(status(), members=(*status().members, down))  # type: ignore[method-assign]
+        rig.elect()
+    rig.connect()
+    await asyncio.sleep(5)
+    assert rig.fences["first"] == math.inf
+    await asyncio.sleep(10)  # the quorum has stayed after all
+    assert rig.copy.is_leased
 
 
 @simulated

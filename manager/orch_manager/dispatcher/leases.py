@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
-from orch_consensus.engine import Role, Suffrage
+from orch_consensus.engine import Member, Role, Suffrage
 from orch_consensus.errors import ConsensusError
 from orch_consensus.quorum import MemberStatus
 from orch_manager.clock import Clock
@@ -95,7 +95,21 @@ class Leases:
         is_paused = self._pauses or self._clock.monotonic_s() < self._paused_until_s
         if is_paused or not has_enough_managers(reader):
             return set()
-        return {copy.volume for copy in reader.find(VolumeCopy, node_id=node_id) if has_failover(reader, copy)}
+        copies = [copy for copy in reader.find(VolumeCopy, node_id=node_id) if has_failover(reader, copy)]
+        if self._may_inherit_a_pause():
+            return {copy.volume for copy in copies if copy.is_leased}
+        return {copy.volume for copy in copies}
+
+    def _may_inherit_a_pause(self) -> bool:
+        """A leader whose daemon exits lifts the fences and hands over, a moment before the quorum goes with it."""
+        is_new = self._clock.monotonic_s() < self._elected_s + defaults.LEASE_PAUSE_WAIT_MS / 1000
+        return is_new and not all(self._voters().values())
+
+    def _voters(self) -> dict[Member, bool]:
+        """Returns whether each voter is reachable."""
+        status = self._store.engine.status()
+        reachable = {status.member_id, *(peer.raft_id for peer in status.peers if peer.reachable)}
+        return {each: each.raft_id in reachable for each in status.members if each.suffrage is Suffrage.VOTER}
 
     async def answer(self, session: AgentSession, request: LeaseRequest) -> LeaseAnswer:
         """Returns the answer to a request, once the quorum has confirmed this leader. The session limits the wait."""
@@ -225,11 +239,9 @@ class Leases:
 
     async def daemon_exits(self, node_id: str) -> None:
         """Lifts all fences if the quorum depends on a manager whose daemon is being stopped or restarted."""
-        status = self._store.engine.status()
-        reachable = {status.member_id, *(peer.raft_id for peer in status.peers if peer.reachable)}
-        voters = [member for member in status.members if member.suffrage is Suffrage.VOTER]
-        members = [MemberStatus(each.raft_id, votes=True, reachable=each.raft_id in reachable) for each in voters]
-        is_counted = any(each.node_id == node_id and each.raft_id in reachable for each in voters)
+        voters = self._voters()
+        members = [MemberStatus(each.raft_id, votes=True, reachable=answers) for each, answers in voters.items()]
+        is_counted = any(each.node_id == node_id and answers for each, answers in voters.items())
         if is_counted and not self._store.engine.quorum.failure_tolerance(members):
             self._paused_until_s = self._clock.monotonic_s() + defaults.LEASE_MS / 1000
             await self._lift_all(but=node_id)
