@@ -102,8 +102,11 @@ class Leases:
 
     def _may_inherit_a_pause(self) -> bool:
         """A leader whose daemon exits lifts the fences and hands over, a moment before the quorum goes with it."""
-        is_new = self._clock.monotonic_s() < self._elected_s + defaults.LEASE_PAUSE_WAIT_MS / 1000
-        return is_new and not all(self._voters().values())
+        if self._clock.monotonic_s() >= self._elected_s + defaults.LEASE_PAUSE_WAIT_MS / 1000:
+            return False
+        # At first, a leader takes all its peers for reachable.
+        has_silent_peer = any(not peer.match_index for peer in self._store.engine.status().peers)
+        return has_silent_peer or not all(self._voters().values())
 
     def _voters(self) -> dict[Member, bool]:
         """Returns whether each voter is reachable."""
