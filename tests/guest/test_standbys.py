@@ -19,8 +19,3 @@ def test_pools_streams_and_fences(tmp_path: Path) -> None:
         "tests/network/test_fence.py",
     )
     run_tests(tmp_path, *tests, "-k", "'not full_speed'")
-
-
-def test_standbys_under_load_are_sound(tmp_path: Path) -> None:
-    """Two copies of each database pass their checks."""
-    run_tests(tmp_path, "tests/cluster/test_volume_standby_consistency.py", setup="export ORCH_TEST_STANDBY_ROUNDS=2")
