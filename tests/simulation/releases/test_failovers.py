@@ -7,14 +7,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, copies_of, held_copies
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
-from orch_rpc.errors import FailedPrecondition, OrchError
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
 from simulation.releases import operations as ops
 from simulation.releases.nodes import ProgramNode
@@ -345,3 +347,11 @@ def test_the_stacks_status_lists_a_diverged_copy_that_was_renamed() -> None:
     """The third failover returns to the first node, whose copy gets another name."""
     story = play(SINGLE, ops.Deploy(), *[ops.Wait(90), OUTAGE, ops.RestoreNodes()] * 3)
     assert any(each.name.startswith(f"{DATA}-before-restore") for each in story.now.problems)
+
+
+@in_world
+async def test_a_node_that_counts_as_up_but_does_not_answer_may_still_be_serving(world: World) -> None:
+    """That is the first seconds of a partition. Nobody knows what is on its disk."""
+    with patch.object(Transfer, "_listed", side_effect=[Unavailable("no answer")] * 2 + [[]] * 20):
+        plan = await world.api.volumes.plan_failover(DATA)
+    assert "may still be serving" in plan.summary

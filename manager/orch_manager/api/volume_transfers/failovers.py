@@ -80,6 +80,9 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
 class Failover(Move):
     """Switches a volume and its companions to their standby."""
 
+    #: Whether the volumes' node has said what is on its disk. One that has just been cut off still counts as up.
+    _has_answered = False
+
     async def _run(self, context: Any, source: str, target: str) -> None:
         del context
         if source or target:
@@ -146,6 +149,7 @@ class Failover(Move):
                 break
             with suppress(OrchError):
                 listings = [await self._listed(name, node_id) for name in volumes]
+                self._has_answered = True
                 return all(listed and not listed[0].is_missing for listed in listings)
         return False
 
@@ -257,7 +261,7 @@ class FailoverDryRun(Failover):
         missing = f"What was written to {', '.join(plan.volumes)} after the snapshot will be missing."
         if node is None:
             return [f"{name} has been removed.", missing]
-        if node_is_up(node):
+        if self._has_answered:
             return [f"{name} is up, but does not find the data on its disk.", missing]
         registry = self._leader.registry
         if (silence_s := registry.liveness.known_silence_s(node.id, registry.clock.monotonic_s())) is None:
