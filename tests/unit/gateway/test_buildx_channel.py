@@ -16,8 +16,10 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 
+from orch import InvalidArgument
 from orch_gateway.docker.buildx import tunnels
 from orch_gateway.docker.buildx.channel import CallFailed, Channel
+from orch_gateway.docker.buildx.session import BuildxSession
 from orch_proto.buildkit_pb2 import BytesMessage
 
 DATA, HEADERS, SETTINGS, CONTINUATION = 0, 1, 4, 9
@@ -202,5 +204,16 @@ def test_long_metadata_is_not_compressed() -> None:
     async def scenario(channel: Channel) -> None:
         channel.call("/t/Any", BytesMessage, [("pattern", "a" * 10_000)])
         assert b"a" * 10_000 in channel.connection.data_to_send()
+
+    run(sending(b""), scenario)
+
+
+def test_too_many_patterns_are_refused_before_a_call_starts() -> None:
+    """Each would be a header."""
+
+    async def scenario(channel: Channel) -> None:
+        with pytest.raises(InvalidArgument, match="use wildcards"):
+            BuildxSession(channel, "").diff_copy("context", paths=["a"], excluded=["b"] * 10_000)
+        assert not channel.calls
 
     run(sending(b""), scenario)

@@ -21,9 +21,10 @@ from orch_manager.forwarding import forwarder
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import LeaderTracker
+from orch_proto import defaults
 from orch_raft.quorum import MajorityQuorum
 from orch_rpc.addresses import Address
-from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable
 from orch_rpc.method_access import METHODS
 from orch_rpc.servers import END_OF_STREAM, ErrorInterceptor
 
@@ -227,6 +228,23 @@ def test_a_stream_waits_for_the_election(
         assert await scene.converse() == [name + b" 1", name + b" 2", name + b" 3"]
         await deposed.stop(None)
         await successor.stop(None)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("hangs", [False, True], ids=["empty", "silent"])
+def test_a_stream_without_a_request_is_refused(monkeypatch: pytest.MonkeyPatch, *, hangs: bool) -> None:
+    """Nobody has authorised it yet, so it may not stay open."""
+    monkeypatch.setattr(defaults, "NODE_CALL_TIMEOUT_MS", 10)
+
+    async def nothing() -> AsyncIterator[bytes]:
+        if hangs:
+            await asyncio.Event().wait()
+            yield b""
+
+    async def scenario() -> None:
+        with pytest.raises(InvalidArgument, match="has no request"):
+            await anext(ForwardingSetup().forwarder.stream(STREAM, nothing(), Context(), local=Mock()))
 
     run(scenario)
 
