@@ -96,7 +96,7 @@ class BuildContext:
     #: The known SHA-256 digests of files, by path.
     digests: Mapping[str, str] = field(default_factory=dict)
     label: str = "the build context"
-    #: Only for a context that the node keeps.
+    #: None for an archive or a URL.
     remembered: RememberedDigests | None = None
 
 
