@@ -3413,12 +3413,17 @@ Global___BackupTrailer: _TypeAlias = BackupTrailer  # noqa: Y015
 class GetUnlockKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    ONCE_SEALED_FIELD_NUMBER: _builtins.int
+    once_sealed: _builtins.bool
+    """Waits until the key is the one that this manager would need after a restart."""
     def __init__(
         self,
+        *,
+        once_sealed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["once_sealed", b"once_sealed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3448,16 +3453,22 @@ class UnlockKeyResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_MANAGERS_FIELD_NUMBER: _builtins.int
     unlock_key: _builtins.str
     """"ORCHKEY-1-…"; empty when autolock is off."""
+    @_builtins.property
+    def unconfirmed_managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """After a change: the host names of the managers that did not confirm it. They may still need the previous key."""
+
     def __init__(
         self,
         *,
         unlock_key: _builtins.str = ...,
+        unconfirmed_managers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["unlock_key", b"unlock_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unconfirmed_managers", b"unconfirmed_managers", "unlock_key", b"unlock_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

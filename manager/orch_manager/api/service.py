@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from orch_consensus.errors import DatastoreFull
+from orch_manager.api.autolock import Autolock
 from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.issuer_settings import list_zones, remove_zone, set_external_account, set_zone
@@ -35,7 +36,7 @@ from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.route_certificates.issuer import Issuer
-from orch_manager.state.autolock import change_key, current_key, format_key
+from orch_manager.state.autolock import current_key, format_key
 from orch_manager.state.backups import settings_of
 from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import kind_of, redacted
@@ -83,6 +84,7 @@ class ControlService(ControlServicer):
         destinations: handles the destinations of notifications.
         traffic: the requests that nodes have reported.
         issuer: obtains the certificates of routes.
+        autolock: changes the unlock key.
         backups: handles backups and their target.
     """
 
@@ -104,6 +106,7 @@ class ControlService(ControlServicer):
         destinations: DestinationApi,
         traffic: TrafficTable,
         issuer: Issuer,
+        autolock: Autolock,
         backups: BackupApi,
     ) -> None:
         self._store = store
@@ -122,6 +125,7 @@ class ControlService(ControlServicer):
         self._destinations = destinations
         self._traffic = traffic
         self._issuer = issuer
+        self._autolock = autolock
         self._backups = backups
 
     async def _barrier(self, *, stale: bool) -> None:
@@ -311,14 +315,15 @@ class ControlService(ControlServicer):
 
     async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Returns the unlock key. With a stale read, the last manager that runs can help to unlock the others."""
-        del request
         await self._barrier(stale=is_stale(context))
+        if request.once_sealed:
+            await self._autolock.wait_sealed()
         return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
 
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Rotates the unlock key, or turns autolock on or off."""
         del context
-        return control.UnlockKeyResponse(unlock_key=format_key(await change_key(self._store, request.action)))
+        return await self._autolock.change(request.action)
 
     async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
         """Moves the state to another engine."""

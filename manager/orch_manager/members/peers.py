@@ -15,6 +15,7 @@ from orch_proto.control_pb2 import (
     ClusterInfoRequest,
     ClusterInfoResponse,
     EventsRequest,
+    GetUnlockKeyRequest,
     ListRequest,
 )
 from orch_proto.control_pb2_grpc import ControlStub
@@ -70,6 +71,17 @@ class Peers:
             raise Unavailable("cannot copy events", f"{address} does not answer") from error
         finally:
             call.cancel()
+
+    async def wait_sealed(self, address: str) -> None:
+        """Waits until a manager has sealed its data keys with the current unlock key.
+
+        Raises:
+            OrchError: the manager did not answer.
+        """
+        with rpc_errors("change a manager's unlock key"):
+            await ControlStub(self._channel_to(parse_address(address))).GetUnlockKey(
+                GetUnlockKeyRequest(once_sealed=True), metadata=current_call().caller.to_metadata()
+            )
 
     async def is_reachable(self, address: str) -> bool:
         """Returns whether a manager responds to a stale read. A permission error counts as a response."""

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import grpc.aio
 
@@ -16,6 +14,7 @@ from orch_consensus.engine import ConsensusEngine
 from orch_consensus.errors import ConsensusError
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_manager import engines
+from orch_manager.api.autolock import Autolock
 from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.listing import Lister
@@ -76,7 +75,6 @@ from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_s
 from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.standbys.failovers import AutomaticFailovers
 from orch_manager.standbys.runner import StandbyParts, keep_standbys
-from orch_manager.state.autolock import current_key
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
 from orch_manager.upgrade.converter import Converter
@@ -86,7 +84,7 @@ from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
-from orch_proto.objects_pb2 import Cluster, Node, StoreChanges
+from orch_proto.objects_pb2 import Node, StoreChanges
 from orch_proto.raft_pb2_grpc import add_MigrationServicer_to_server, add_RaftServicer_to_server
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.addresses import Address
@@ -99,8 +97,6 @@ from orch_support import loggers
 from orch_support.memory import collect_old
 
 _log = loggers.get("manager")
-_SEAL_CHECK_S: Final = 30.0
-_SEAL_RETRY_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,6 +242,7 @@ class Manager:
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits, transfers.hand_over)
+        self._autolock = Autolock(self.store, options.node_id, options.unlock_key, self._migration.lock, peers)
         self.control = ControlService(
             self.store,
             lister=Lister(self.store, self._census),
@@ -264,6 +261,7 @@ class Manager:
             destinations=DestinationApi(self.store, self.notifier, self._ids),
             traffic=self.registry.traffic,
             issuer=self.issuer,
+            autolock=self._autolock,
             backups=BackupApi(self.store, backup_steps, backup_operations, backup_runner, self._clock),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
@@ -347,7 +345,7 @@ class Manager:
             asyncio.create_task(self.leader_services.wait_crashed(), name="loops-broke"),
         ]
         others = [
-            asyncio.create_task(self._keep_sealed(), name="autolock"),
+            asyncio.create_task(self._autolock.keep_sealed(), name="autolock"),
             asyncio.create_task(self._health.follow(), name="health"),
             asyncio.create_task(self._audit.run(), name="audit"),
             asyncio.create_task(listening.close_revoked(self._certificates.is_revoked_user), name="revoked"),
@@ -426,33 +424,6 @@ class Manager:
             await self._changes.transfer_leadership()
         except ConsensusError as error:
             _log.warning("leader.transfer_failed", reason=error)
-
-    async def _keep_sealed(self) -> None:
-        """Reseals this manager's data keys whenever the cluster's unlock key changes."""
-        engine = self.store.engine
-        sealed_with = self._options.unlock_key
-        with closing(self.store.signal(Cluster)) as signal:
-            while True:
-                clusters = self.store.all(Cluster)
-                desired = current_key(clusters) or None
-                if clusters and sealed_with and desired != sealed_with:
-                    # A state that is still being read may be from before the cluster was locked with this key.
-                    try:
-                        await self.store.read_barrier()
-                    except ConsensusError:
-                        await asyncio.sleep(_SEAL_RETRY_S)
-                        continue
-                    desired = current_key(self.store.all(Cluster)) or None
-                if clusters and desired != sealed_with:
-                    rotated = bool(desired and sealed_with)
-                    async with self._migration.lock:
-                        await engine.set_unlock_key(desired)
-                        sealed_with = desired
-                        _log.info("data_keys.sealed" if desired else "data_keys.unsealed", node=self._options.node_id)
-                        # The old unlock key and a copy of the disk would reveal the old data key.
-                        if rotated and await engines.rotate_data_key(engine):
-                            _log.info("data_keys.rotated", node=self._options.node_id)
-                await signal.wait(_SEAL_CHECK_S)
 
     # ---- leadership ----------------------------------------------------------------------------------
 

@@ -102,6 +102,23 @@ def test_damaged_backup_writes_nothing(tmp_path: Path, damage: str) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
+def test_a_changed_unlock_key_is_on_the_disks_when_it_is_returned(tmp_path: Path) -> None:
+    """A manager that is killed right afterwards needs the new key. One that is down is named."""
+
+    async def scenario() -> None:
+        async with managers(tmp_path, 3) as cluster:
+            first = await unlock_key(cluster.nodes[1], UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK)
+            assert await _all_sealed(cluster.nodes, first)
+            await cluster.nodes[2].stop(signal.SIGKILL)
+            async with cluster.nodes[1].control() as stub:
+                response = await stub.UnlockKey(control.UnlockKeyRequest(action=control.UNLOCK_KEY_ACTION_ROTATE))
+            assert await _all_sealed(cluster.nodes[:2], response.unlock_key)
+            assert len(response.unconfirmed_managers) == 1
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.long
 def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
     """A locked manager exits with status 4 unless it gets the current unlock key."""

@@ -6,8 +6,9 @@ import argparse
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, warn
 from orch_cli.handler import CommandHandler
+from orch_proto.control_pb2 import UnlockKeyResponse
 
 _KEY_INSTRUCTIONS: Final = """\
 After a manager restarts, run orch cluster unlock on its host and enter this key:
@@ -28,11 +29,14 @@ def _configure_lock(parser: argparse.ArgumentParser) -> None:
 async def _run_lock(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         if arguments.rotate:
-            key = await cluster.cluster.rotate_unlock_key()
+            response = await cluster.cluster.rotate_unlock_key()
         elif arguments.show:
-            key = await cluster.cluster.unlock_key()
+            response = UnlockKeyResponse(unlock_key=await cluster.cluster.unlock_key())
         else:
-            key = await cluster.cluster.set_autolock(enabled=not arguments.off)
+            response = await cluster.cluster.set_autolock(enabled=not arguments.off)
+    for manager in response.unconfirmed_managers:
+        warn(f"{manager} did not confirm the change: keep the previous key, if any, until that manager runs again")
+    key = response.unlock_key
     if not key:
         if not arguments.quiet:
             print("The cluster is not locked: managers start without a key.")

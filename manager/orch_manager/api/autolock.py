@@ -1,0 +1,111 @@
+"""Changes the unlock key, and keeps this manager's disk sealed with it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from typing import Final
+
+from orch_consensus.engine import Member
+from orch_consensus.errors import ConsensusError
+from orch_manager import engines
+from orch_manager.members.peers import Peers
+from orch_manager.state.autolock import change_key, current_key, format_key
+from orch_manager.store.store import Store
+from orch_proto.control_pb2 import UnlockKeyAction, UnlockKeyResponse
+from orch_proto.objects_pb2 import Cluster, Node
+from orch_rpc.errors import OrchError
+from orch_support import loggers
+from orch_support.waiting import wait_until
+
+_log = loggers.get("manager")
+_CHECK_S: Final = 30.0
+_RETRY_S: Final = 1.0
+_CONFIRM_S: Final = 5.0
+
+
+class Autolock:
+    """Keeps this manager's data keys sealed with the cluster's unlock key, and changes that key.
+
+    Args:
+        store: the cluster's state.
+        node_id: this manager's node.
+        sealed_with: the key that unlocked the state, or None if it was not locked.
+        engine_lock: held while the engine is replaced.
+        peers: a client for the other managers, or None for a standalone manager.
+    """
+
+    def __init__(
+        self, store: Store, node_id: str, sealed_with: bytes | None, engine_lock: asyncio.Lock, peers: Peers | None
+    ) -> None:
+        self._store = store
+        self._node_id = node_id
+        self._sealed_with = sealed_with
+        self._engine_lock = engine_lock
+        self._peers = peers
+        self._resealed = asyncio.Event()
+
+    async def change(self, action: UnlockKeyAction.ValueType) -> UnlockKeyResponse:
+        """Changes the key, and waits until each manager would need the new one after a restart.
+
+        The caller must learn the key in any case, so a manager that does not confirm is named in the response.
+
+        Raises:
+            InvalidArgument: the request names no action.
+            FailedPrecondition: there is no key to rotate.
+        """
+        key = await change_key(self._store, action)
+        response = UnlockKeyResponse(unlock_key=format_key(key))
+        members = self._store.engine.members
+        confirmations = await asyncio.gather(*(self._confirms(member) for member in members))
+        for member, has_confirmed in zip(members, confirmations, strict=True):
+            if not has_confirmed:
+                node = self._store.get(Node, member.node_id)
+                response.unconfirmed_managers.append(node.description.hostname if node else member.node_id)
+        return response
+
+    async def wait_sealed(self) -> None:
+        """Waits until this manager's disk needs the key that its state holds."""
+        await wait_until(lambda: self._sealed_with == self._desired(), self._resealed)
+
+    async def keep_sealed(self) -> None:
+        """Reseals the data keys whenever the cluster's unlock key changes, until cancelled."""
+        with closing(self._store.signal(Cluster)) as signal:
+            while True:
+                if self._sealed_with and self._is_outdated():
+                    # A state that is still being read may be from before the cluster was locked with this key.
+                    try:
+                        await self._store.read_barrier()
+                    except ConsensusError:
+                        await asyncio.sleep(_RETRY_S)
+                        continue
+                if self._is_outdated():
+                    await self._reseal(self._desired())
+                await signal.wait(_CHECK_S)
+
+    def _desired(self) -> bytes | None:
+        return current_key(self._store.all(Cluster)) or None
+
+    def _is_outdated(self) -> bool:
+        return bool(self._store.all(Cluster)) and self._desired() != self._sealed_with
+
+    async def _reseal(self, key: bytes | None) -> None:
+        async with self._engine_lock:
+            await self._store.engine.set_unlock_key(key)
+            previous, self._sealed_with = self._sealed_with, key
+            self._resealed.set()
+            _log.info("data_keys.sealed" if key else "data_keys.unsealed", node=self._node_id)
+            # The old unlock key and a copy of the disk would reveal the old data key.
+            if key and previous and await engines.rotate_data_key(self._store.engine):
+                _log.info("data_keys.rotated", node=self._node_id)
+
+    async def _confirms(self, member: Member) -> bool:
+        try:
+            async with asyncio.timeout(_CONFIRM_S):
+                if self._peers is None or member.node_id == self._node_id:
+                    await self.wait_sealed()
+                else:
+                    await self._peers.wait_sealed(member.address)
+        except (OrchError, TimeoutError):
+            return False
+        return True
