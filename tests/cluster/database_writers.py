@@ -91,6 +91,7 @@ def mariadb() -> Opened:
     Path("/data/maria/shop").mkdir(parents=True, exist_ok=True)
     server = """mariadbd --datadir=/data/maria --socket=/tmp/maria --skip-grant-tables --innodb-flush-method=O_DIRECT
         --innodb-buffer-pool-size=8M --innodb-log-file-size=4M --innodb-max-dirty-pages-pct=1"""
+    server += " --loose-innodb-buffer-pool-size-max=8M"  # it would reserve 8 TiB of addresses, which a guest lacks
     query = _serve(server, "mariadb --socket=/tmp/maria --batch --unbuffered --skip-column-names shop")
     opened = _accounts(query, is_new=is_new)
     assert query("check table accounts") == "OK", "corrupt"

@@ -59,6 +59,18 @@ def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
     db.orch("stack", "rm", "--detach", db.stack)
 
 
+def test_a_failover_waits_for_the_tasks_that_waited_for_the_data(cluster: Playground) -> None:
+    """The node has been down for long enough that the database's task is on no node."""
+    db = Database(cluster)
+    cluster.power_off(db.node)
+    wait_for(lambda: "Pending" in db.orch("ps", f"{db.stack}_db").stdout, "a task without a node", LIMIT_S)
+    result = db.orch("volume", "failover", "--force", db.volume)
+    assert f"Starting {db.stack}_db.1 on {db.standby}" in result.stderr
+    assert "warning" not in result.stderr
+    assert "Pending" not in db.orch("ps", f"{db.stack}_db").stdout
+    db.orch("stack", "rm", "--detach", db.stack)
+
+
 def test_a_move_a_failover_and_a_drain_lose_nothing(cluster: Playground) -> None:
     """Each time, the old node becomes the standby, and its superseded copy goes."""
     db = Database(cluster)

@@ -92,6 +92,14 @@ def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list
     return [task for task in tasks if is_on_node(task) and _mounts_any(task, volumes)]
 
 
+def starting_users(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
+    """Returns the users that should run now but do not yet, on a node or on none."""
+    services = (service for service in reader.all(Service) if service.spec.task.container.mounts)
+    tasks = (task for service in services for task in reader.find(Task, service_id=service.id))
+    due = (task for task in tasks if task.desired_state == task_states.RUNNING and task.node_id in ("", node_id))
+    return [task for task in due if task.status.state < task_states.RUNNING and _mounts_any(task, volumes)]
+
+
 def rejected_users(reader: StoreReader, volumes: Collection[str], node_id: str, now_ms: int) -> list[Task]:
     """Returns the users that a node has rejected, as it does for missing data, and that wait for their next attempt."""
     rejected = (task for task in reader.find(Task, node_id=node_id) if task.status.state == task_states.REJECTED)

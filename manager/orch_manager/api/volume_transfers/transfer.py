@@ -66,6 +66,8 @@ from orch_support import loggers
 _log = loggers.get("volumes")
 _Result = TypeVar("_Result")
 _POLL_S: Final = 0.05
+#: How long the scheduler may take to look again at a task that it could not place before a switch.
+_SCHEDULING_S: Final = 2.0
 FORCE_ADVICE: Final = "to replace that data, add --force"
 
 
@@ -307,13 +309,22 @@ class Transfer(ABC):
         """Warns of the users that do not start. An error would suggest that the data is still where it was."""
         target = self._name(plan.target)
         awaited = [(task, new) for task, new in replaced if task.status.state == task_states.RUNNING]
+        if plan.is_import:  # the users of a node that is down have been waiting for the data
+            slots = {(task.service_id, slot_of(task)) for task, _ in awaited}
+            starting = await self._read(planning.starting_users, plan.volumes, plan.target)
+            awaited += [(task, task.id) for task in starting if (task.service_id, slot_of(task)) not in slots]
         if awaited:
             self._streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
         clock = self._leader.registry.clock
-        deadline_s = clock.monotonic_s() + defaults.VOLUME_TRANSFER_IDLE_MS / 1000
+        started_s = clock.monotonic_s()
+
+        def is_worth_waiting_for(task: Task) -> bool:
+            limit_s = _SCHEDULING_S if task.status.unschedulable else defaults.VOLUME_TRANSFER_IDLE_MS / 1000
+            return task_states.should_run(task) and not _has_run(task) and clock.monotonic_s() - started_s <= limit_s
+
         for stopped, task_id in awaited:
             task = _replacement(self._store, stopped, task_id)
-            while task and _is_starting(task) and clock.monotonic_s() <= deadline_s:
+            while task and is_worth_waiting_for(task):
                 await asyncio.sleep(_POLL_S)
                 task = _replacement(self._store, stopped, task.id)
             if task and _has_not_started(task):
@@ -343,7 +354,3 @@ def _has_run(task: Task) -> bool:
 
 def _has_not_started(task: Task) -> bool:
     return task_states.has_failed(task) or (task_states.should_run(task) and not _has_run(task))
-
-
-def _is_starting(task: Task) -> bool:
-    return task_states.should_run(task) and not _has_run(task) and not task.status.unschedulable
