@@ -128,9 +128,9 @@ class Host:
         """Creates or replaces a file."""
         self.run(f"cat >{shlex.quote(path)}", stdin=text.encode())
 
-    def check_out(self) -> None:
-        """Replaces /root/orch with the current commit of this repository."""
-        archive = subprocess.check_output(["git", "archive", "--prefix=orch/", "HEAD"], cwd=_HERE.parents[1])
+    def check_out(self, commit: str = "HEAD") -> None:
+        """Replaces /root/orch with a commit of this repository."""
+        archive = subprocess.check_output(["git", "archive", "--prefix=orch/", commit], cwd=_HERE.parents[1])
         self.run("rm -rf orch && tar x", stdin=archive)
 
     def _boot_id(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -32,11 +33,33 @@ def start_site(host: Host, busybox: Path) -> None:
     host.run(INSTALL)
     host.run("orch cluster init")
     _wait_for_nodes(host, "Ready")
+    build_box(host, busybox)
+    host.write("web.yml", WEB)
+    host.run("orch deploy --name site web.yml")
+    _wait_for_site(host)
+
+
+def build_box(host: Host, busybox: Path) -> None:
     host.run("mkdir box && cat >box/busybox && chmod 755 box/busybox", stdin=busybox.read_bytes())
     host.write("box/Dockerfile", DOCKERFILE)
-    host.write("web.yml", WEB)
-    host.run("orch build -t box:1 box && orch deploy --name site web.yml")
-    _wait_for_site(host)
+    host.run("orch build -t box:1 box")
+
+
+def form_cluster(hosts: list[Host]) -> None:
+    """Starts the daemons of three hosts, and makes each a manager."""
+    for host in hosts:
+        host.run("systemctl enable --now orchd")
+    first, *others = hosts
+    # On these slow hosts, init and join may stop waiting before the manager is up. The node carries on regardless.
+    first.run("orch cluster init", check=False)
+    token = wait_for(lambda: first.run("orch cluster token --quiet manager", check=False), "a join token", LIMIT_S)
+    for host in others:
+        host.run(f"orch cluster join --token {token.strip()} {first.address}", check=False)
+    wait_for(lambda: has_three_managers(first), "three managers", LIMIT_S)
+
+
+def has_three_managers(host: Host) -> bool:
+    return len(re.findall(r"Ready +Active +(?:Leader|Reachable)", host.run("orch node ls", check=False))) == 3
 
 
 def assert_only_data_is_left(host: Host) -> None:

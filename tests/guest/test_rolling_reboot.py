@@ -15,6 +15,7 @@ import pytest
 from cluster import load
 from cluster.playground_driver import wait_for
 from guest.hosts import Host, booted
+from guest.installed_site import form_cluster, has_three_managers
 from guest.loaded_site import PORT, deploy
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
@@ -26,22 +27,6 @@ SETTLE_S = 300
 def install(host: Host) -> None:
     host.check_out()
     host.run("orch/deploy/install.sh --no-start", timeout_s=1800)
-
-
-def form_cluster(hosts: list[Host]) -> None:
-    for host in hosts:
-        host.run("systemctl enable --now orchd")
-    first, *others = hosts
-    # On these slow hosts, init and join may stop waiting before the manager is up. The node carries on regardless.
-    first.run("orch cluster init", check=False)
-    token = wait_for(lambda: first.run("orch cluster token --quiet manager", check=False), "a join token", SETTLE_S)
-    for host in others:
-        host.run(f"orch cluster join --token {token.strip()} {first.address}", check=False)
-    wait_for(lambda: has_three_managers(first), "three managers", SETTLE_S)
-
-
-def has_three_managers(host: Host) -> bool:
-    return len(re.findall(r"Ready +Active +(?:Leader|Reachable)", host.run("orch node ls", check=False))) == 3
 
 
 def is_settled(host: Host) -> bool:
