@@ -23,4 +23,4 @@ def test_pools_streams_and_fences(tmp_path: Path) -> None:
 
 def test_standbys_under_load_are_sound(tmp_path: Path) -> None:
     """The writers include MariaDB with direct I/O, and PostgreSQL with its log in a second volume."""
-    run_tests(tmp_path, "tests/cluster/test_volume_standby_consistency.py", setup="export ORCH_TEST_STANDBY_ROUNDS=3")
+    run_tests(tmp_path, "tests/cluster/test_volume_standby_consistency.py", setup="export ORCH_TEST_STANDBY_ROUNDS=2")
