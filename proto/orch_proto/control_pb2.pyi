@@ -3210,6 +3210,7 @@ class FailoverTrouble(_message.Message):
     WHY_FIELD_NUMBER: _builtins.int
     IS_DUE_FIELD_NUMBER: _builtins.int
     HAS_LEASE_ENDED_FIELD_NUMBER: _builtins.int
+    STANDBY_NODE_ID_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     node_id: _builtins.str
     """The node that has its data."""
@@ -3217,6 +3218,8 @@ class FailoverTrouble(_message.Message):
     is_due: _builtins.bool
     """That node is silent, so a person must decide now."""
     has_lease_ended: _builtins.bool
+    standby_node_id: _builtins.str
+    """Empty if it has no standby."""
     def __init__(
         self,
         *,
@@ -3225,10 +3228,11 @@ class FailoverTrouble(_message.Message):
         why: _builtins.str = ...,
         is_due: _builtins.bool = ...,
         has_lease_ended: _builtins.bool = ...,
+        standby_node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_lease_ended", b"has_lease_ended", "is_due", b"is_due", "node_id", b"node_id", "volume", b"volume", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_lease_ended", b"has_lease_ended", "is_due", b"is_due", "node_id", b"node_id", "standby_node_id", b"standby_node_id", "volume", b"volume", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -60,14 +60,18 @@ def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
 
 
 def test_a_failover_waits_for_the_tasks_that_waited_for_the_data(cluster: Playground) -> None:
-    """The node has been down for long enough that the database's task is on no node."""
+    """The node has been down for long enough that the database's task is on no node. A container cannot follow."""
     db = Database(cluster)
+    db.orch("run", "--detach", "--name", "viewer", "--volume", f"{db.volume}:/data", "test:1", "sleep", "infinity")
     cluster.power_off(db.node)
     wait_for(lambda: "Pending" in db.orch("ps", f"{db.stack}_db").stdout, "a task without a node", LIMIT_S)
     result = db.orch("volume", "failover", "--force", db.volume)
     assert f"Starting {db.stack}_db.1 on {db.standby}" in result.stderr
-    assert "warning" not in result.stderr
+    assert result.stderr.count("warning") == 1
+    assert f"container viewer cannot leave {db.node}" in result.stderr
     assert "Pending" not in db.orch("ps", f"{db.stack}_db").stdout
+    assert "remove the container" in db.orch("status", ok=False).stdout
+    db.orch("rm", "--force", "viewer")
     db.orch("stack", "rm", "--detach", db.stack)
 
 

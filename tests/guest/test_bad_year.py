@@ -78,9 +78,7 @@ class Year:
         addresses = " ".join(host.address for host in (*self._cluster, self._spare))
         for host in (self._first, self._spare):
             host.run("install -m 600 /dev/stdin .ssh/id_ed25519", stdin=(host.image / "key").read_bytes())
-            host.run(
-                f"ssh-keyscan {addresses} >.ssh/known_hosts"
-            )
+            host.run(f"ssh-keyscan {addresses} >.ssh/known_hosts")
 
     def upgrade(self) -> None:
         """The new installer brings the programs that backups and standbys need."""

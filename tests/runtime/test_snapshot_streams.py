@@ -17,7 +17,7 @@ import zstandard
 from orch_agent.errors import RelayFailed
 from orch_agent.volumes.btrfs import streams, subvolumes
 from orch_agent.volumes.btrfs.pool import Pool, PoolOptions
-from orch_agent.volumes.errors import NoSpace
+from orch_agent.volumes.errors import NoSpace, VolumeError
 from orch_proto.node_pb2 import VolumeSnapshot
 
 pytestmark = pytest.mark.long
@@ -132,6 +132,40 @@ def test_increments_in_both_directions(pools: tuple[Pool, Pool]) -> None:
     assert ship(b, a, promoted, "3", "2") < 10_000
     assert sorted(each.name for each in a.snapshot_path("data", "3").iterdir()) == ["clone", "file", "new"]
     assert (data / "diverged").exists()
+
+
+def test_files_do_not_inherit_the_acl_of_the_top_directory(pools: tuple[Pool, Pool]) -> None:
+    """Btrfs receive creates every file there, and renames it. The ACL is added, kept, changed and removed."""
+    a, b = pools
+    data = new_data(a)
+    (data / "private").mkdir()
+
+    def attributes(root: Path) -> dict[Path, dict[str, bytes]]:
+        paths = [root, *root.rglob("*")]
+        return {path.relative_to(root): {key: os.getxattr(path, key) for key in os.listxattr(path)} for path in paths}
+
+    def let_in(user: int) -> None:
+        entries = [(0x01, 7, -1), (0x02, 7, user), (0x04, 0, -1), (0x10, 7, -1), (0x20, 0, -1)]
+        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+        os.setxattr(data, "system.posix_acl_default", acl)
+
+    changes = [lambda: let_in(70), lambda: None, lambda: let_in(71)]
+    changes += [lambda: os.removexattr(data, "system.posix_acl_default"), lambda: let_in(72)]
+    for number, change in enumerate(changes, 1):
+        change()
+        (data / f"private/{number}").mkdir()
+        (data / f"private/{number}/secret").touch()
+        (data / f"shared{number}").touch()
+        ship(a, b, data, str(number), str(number - 1 or ""))
+        assert attributes(b.snapshot_path("data", str(number))) == attributes(data), number
+
+
+def test_a_path_that_is_too_long(pools: tuple[Pool, Pool]) -> None:
+    """The error does not blame the disk."""
+    data = new_data(pools[0])
+    subprocess.run(["mkdir", "-p", "/".join(["x" * 200] * 21)], cwd=data, check=True)
+    with pytest.raises(VolumeError, match="a path in it is longer than 4096 bytes"):
+        ship(*pools, data, "1")
 
 
 def test_hostile_streams(pools: tuple[Pool, Pool], tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
+from orch_proto.control_pb2 import FailoverTrouble
 
 
 def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[ClusterProblem]:
@@ -32,7 +33,7 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
                 stack=stack,
             )
             continue
-        summary = "waits for you to fail it over"
+        summary, advice, command = _way_on(snapshot, trouble)
         if trouble.has_lease_ended:
             summary += f", and its users on {node} cannot answer, because their lease has ended"
         yield ClusterProblem(
@@ -42,10 +43,21 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
             trouble.volume,
             summary,
             trouble.why,
-            f"Bring {node} back, which loses nothing, or go on from the standby.",
-            f"orch volume failover {quote(trouble.volume)}",
+            f"Bring {node} back, which loses nothing{advice}",
+            command,
             stack=stack,
         )
+
+
+def _way_on(snapshot: Snapshot, trouble: FailoverTrouble) -> tuple[str, str, str]:
+    """Returns the summary, the end of the advice, and a command that works now."""
+    volume = quote(trouble.volume)
+    if not trouble.standby_node_id:
+        return "cannot fail over", ". If it is lost for good, restore a backup.", f"orch backup ls {volume}"
+    if trouble.standby_node_id in snapshot.down:
+        standby = snapshot.node_name(trouble.standby_node_id)
+        return "cannot fail over", f", or {standby}, to go on from the standby.", "orch node ls"
+    return "waits for you to fail it over", ", or go on from the standby.", f"orch volume failover {volume}"
 
 
 def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:

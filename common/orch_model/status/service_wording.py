@@ -231,6 +231,9 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
             f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
         )
         repair = Repair(RepairKind.RESTORE_VOLUME, volume)
+    elif is_standalone(task):
+        advice = "A container cannot change its node, so remove the container, and run it again."
+        repair = None
     else:
         advice = f"Let that node take the task, or move the data with `orch volume move {quote(volume)} NODE`."
         repair = None

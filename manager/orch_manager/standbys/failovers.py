@@ -11,7 +11,7 @@ from orch_manager.clock import Clock
 from orch_manager.dispatcher.leases import Leases, has_failover
 from orch_manager.standbys.groups import StandbyGroup, group_of
 from orch_manager.state.backups import volumes_of_record
-from orch_manager.state.protection import has_enough_managers, policies_of
+from orch_manager.state.protection import has_enough_managers, has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import copies_of, copy_on, node_name
 from orch_manager.store.store import Store
@@ -121,6 +121,7 @@ class AutomaticFailovers:
             if why:
                 trouble = FailoverTrouble(volume=copy.volume, node_id=copy.node_id, why=why, is_due=is_silent)
                 trouble.has_lease_ended = copy.id in ended
+                trouble.standby_node_id = copy.standby.node_id if has_standby(self._store, copy) else ""
                 troubles.append(trouble)
         self.troubles = troubles
 

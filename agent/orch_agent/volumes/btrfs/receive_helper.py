@@ -9,9 +9,8 @@ from __future__ import annotations
 import fcntl
 import os
 import signal
-import struct
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -22,6 +21,7 @@ import zstandard
 
 from orch_agent.charging import limit_memory
 from orch_agent.host_files import PROGRAM_FILES
+from orch_agent.volumes.btrfs.stream_commands import DEFAULT_ACL, commands, refused, with_default_acl_last
 from orch_kernel import KernelError, private_root, process
 from orch_proto import defaults
 from orch_support.helper_protocol import AgentChannel, Done, HelperError, Message, serve
@@ -32,13 +32,6 @@ _POOL: Final = Path("/pool")
 _WINDOW_BYTES: Final = 8 * defaults.MIB
 _ERRORS_BYTES: Final = 500
 
-# The framing of version 1, from btrfs-progs' "Send stream format". Later versions can allocate space without data.
-_START: Final = b"btrfs-stream\0" + struct.pack("<I", 1)
-_COMMAND: Final = struct.Struct("<IH4x")  # length, type, checksum
-_COMMAND_BYTES_MAX: Final = 64 * 1024
-_NEW_SUBVOLUME: Final = (1, 2)
-_CHANGES: Final = range(3, 21)
-_END: Final = 21
 #: The metadata that a command without data is assumed to need.
 _COMMAND_COST_BYTES: Final = 4096
 
@@ -65,39 +58,6 @@ class Granted(Message, frozen=True):
     """The pool has room for another `ROOM_BYTES`."""
 
 
-def commands(read: Callable[[int], bytes]) -> Iterator[bytes]:
-    """Yields the start of a stream and then each command, if it creates one subvolume and is complete.
-
-    Raises:
-        HelperError: it does not.
-    """
-
-    def exactly(size_bytes: int) -> bytes:
-        data = read(size_bytes)
-        if len(data) < size_bytes:
-            raise _refused("it is incomplete")
-        return data
-
-    if exactly(len(_START)) != _START:
-        raise _refused("it is not a stream of btrfs send, version 1")
-    yield _START
-    allowed: tuple[int, ...] = _NEW_SUBVOLUME
-    later = (*_CHANGES, _END)
-    kind = 0
-    while kind != _END:
-        header = exactly(_COMMAND.size)
-        size_bytes, kind = _COMMAND.unpack(header)
-        if kind not in allowed or size_bytes > _COMMAND_BYTES_MAX:
-            raise _refused(f"it has an unexpected command of type {kind}")
-        allowed = later
-        yield header + exactly(size_bytes)
-
-
-def _refused(why: str) -> HelperError:
-    advice = "the next attempt sends the whole volume; if that fails too, see dmesg on both nodes"
-    return HelperError("INVALID_ARGUMENT", f"the snapshot was refused: {why}", advice)
-
-
 def _confine(request: Receive) -> None:
     sources = {_POOL: Path(request.staging)}
     if request.parent:
@@ -108,12 +68,19 @@ def _confine(request: Receive) -> None:
     process.keep_only_capabilities(request.capabilities)
 
 
-def _pass_on(write: Callable[[bytes], object], agent: AgentChannel) -> None:
+def _default_acl_of_parent(request: Receive) -> bytes | None:
+    parent = _POOL / request.parent_in_subvolume
+    if request.parent and DEFAULT_ACL in os.listxattr(parent):
+        return os.getxattr(parent, DEFAULT_ACL)
+    return None
+
+
+def _pass_on(request: Receive, write: Callable[[bytes], object], agent: AgentChannel) -> None:
     decompressor = zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES)
     done_bytes = 0
     room_bytes = ROOM_BYTES
     with open(0, "rb", buffering=0) as source, decompressor.stream_reader(source) as stream:
-        for command in commands(stream.read):
+        for command in with_default_acl_last(commands(stream.read), _default_acl_of_parent(request)):
             room_bytes -= max(len(command), _COMMAND_COST_BYTES)
             if room_bytes < 0:
                 agent.send(NeedsRoom(done_bytes))
@@ -138,7 +105,7 @@ def _receive(request: Receive, agent: AgentChannel) -> None:
         try:
             with suppress(BrokenPipeError), program.stdin as pipe:  # it has failed, and says why
                 _enlarge(pipe.fileno())
-                _pass_on(pipe.write, agent)
+                _pass_on(request, pipe.write, agent)
         except BaseException:
             program.kill()
             raise
@@ -147,7 +114,7 @@ def _receive(request: Receive, agent: AgentChannel) -> None:
         text = " ".join(os.pread(errors, _ERRORS_BYTES, start).decode(errors="replace").split())
         if "No space left" in text:
             raise HelperError("RESOURCE_EXHAUSTED", "its btrfs pool is full", "free some space there")
-        raise _refused(text or f"btrfs receive exited with status {program.returncode}")
+        raise refused(text or f"btrfs receive exited with status {program.returncode}")
 
 
 def _enlarge(pipe: int) -> None:
@@ -163,7 +130,7 @@ def _work(request: Receive, agent: AgentChannel) -> Done:
         _confine(request)
         _receive(request, agent)
     except zstandard.ZstdError as error:
-        raise _refused(str(error)) from error
+        raise refused(str(error)) from error
     except (KernelError, OSError) as error:
         raise HelperError("FAILED_PRECONDITION", f"cannot run btrfs receive: {error}") from error
     return Done()

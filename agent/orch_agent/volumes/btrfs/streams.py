@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import os
 import shutil
@@ -72,6 +73,8 @@ async def send(pool: Pool, snapshot: VolumeSnapshot, write: Callable[[bytes], Aw
         thread.shutdown(wait=False)
     if program.returncode:
         why = " ".join(errors[-_ERRORS_BYTES:].decode(errors="replace").split()) or f"status {program.returncode}"
+        if os.strerror(errno.ENAMETOOLONG) in why:
+            raise VolumeError("btrfs cannot send the volume: a path in it is longer than 4096 bytes", "shorten it")
         raise VolumeError(f"btrfs send has failed: {why}", "check the node's disk, and dmesg there")
 
 

@@ -24,6 +24,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.repositories import repository_of
 from orch_model.backups.times import backup_time
+from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import TransferredVolume, VolumeWriteCall
 from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
@@ -231,6 +232,11 @@ class FailoverDryRun(Failover):
 
     async def _check_obstacles(self, plan: Plan) -> None:
         await self._warn(*await self._obstacles(plan))
+        for task in filter(is_standalone, await self._read(planning.dependents, plan.volumes, plan.source)):
+            await self._warn(
+                f"container {task.service_name} cannot leave {self._name(plan.source)}; "
+                "afterwards, remove it and run it again"
+            )
 
     async def _move_to_standby(self, source: str, target: str) -> None:
         old, new = self._name(source), self._name(target)

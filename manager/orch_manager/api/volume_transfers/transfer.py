@@ -39,7 +39,7 @@ from orch_manager.state.volume_copies import (
 )
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.times import backup_time
-from orch_model.services.modes import slot_of
+from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.restart import stop_wait_ms
 from orch_model.services.revisions import is_waiting
 from orch_model.volumes.copies import loss_advice
@@ -313,6 +313,8 @@ class Transfer(ABC):
             slots = {(task.service_id, slot_of(task)) for task, _ in awaited}
             starting = await self._read(planning.starting_users, plan.volumes, plan.target)
             awaited += [(task, task.id) for task in starting if (task.service_id, slot_of(task)) not in slots]
+        if plan.snapshot_id:  # containers stay behind in a failover, whose plan has said so
+            awaited = [(task, new) for task, new in awaited if not is_standalone(task)]
         if awaited:
             self._streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
         clock = self._leader.registry.clock

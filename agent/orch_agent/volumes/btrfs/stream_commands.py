@@ -1,0 +1,107 @@
+"""Splits a stream of ``btrfs send`` into its commands, and corrects what ``btrfs receive`` would get wrong."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from orch_support.helper_protocol import HelperError
+
+# The framing of version 1, from btrfs-progs' "Send stream format". Later versions can allocate space without data.
+_START: Final = b"btrfs-stream\0" + struct.pack("<I", 1)
+_COMMAND: Final = struct.Struct("<IH4x")  # length, type, checksum
+_COMMAND_BYTES_MAX: Final = 64 * 1024
+_NEW_SUBVOLUME: Final = (1, 2)
+_CHANGES: Final = range(3, 21)
+_SET_XATTR: Final = 13
+_REMOVE_XATTR: Final = 14
+_END: Final = 21
+_ATTRIBUTE: Final = struct.Struct("<HH")  # type, length
+_XATTR_NAME: Final = 13
+_XATTR_DATA: Final = 14
+_PATH: Final = 15
+_CRC32C_POLYNOMIAL: Final = 0x82F63B78
+
+DEFAULT_ACL: Final = "system.posix_acl_default"
+
+
+def commands(read: Callable[[int], bytes]) -> Iterator[bytes]:
+    """Yields the start of a stream and then each command, if it creates one subvolume and is complete.
+
+    Raises:
+        HelperError: it does not.
+    """
+
+    def exactly(size_bytes: int) -> bytes:
+        data = read(size_bytes)
+        if len(data) < size_bytes:
+            raise refused("it is incomplete")
+        return data
+
+    if exactly(len(_START)) != _START:
+        raise refused("it is not a stream of btrfs send, version 1")
+    yield _START
+    allowed: tuple[int, ...] = _NEW_SUBVOLUME
+    later = (*_CHANGES, _END)
+    kind = 0
+    while kind != _END:
+        header = exactly(_COMMAND.size)
+        size_bytes, kind = _COMMAND.unpack(header)
+        if kind not in allowed or size_bytes > _COMMAND_BYTES_MAX:
+            raise refused(f"it has an unexpected command of type {kind}")
+        allowed = later
+        yield header + exactly(size_bytes)
+
+
+def refused(why: str) -> HelperError:
+    """Returns the error for a stream that cannot be used."""
+    advice = "the next attempt sends the whole volume; if that fails too, see dmesg on both nodes"
+    return HelperError("INVALID_ARGUMENT", f"the snapshot was refused: {why}", advice)
+
+
+def with_default_acl_last(stream: Iterator[bytes], inherited: bytes | None) -> Iterator[bytes]:
+    """Yields the result of `commands`, changed so that the top directory gets its default ACL only at the end.
+
+    ``btrfs receive`` creates every file in that directory, and then renames it. Each would inherit the ACL, and so be
+    open to users who cannot read the original.
+
+    Args:
+        stream: the result of `commands`.
+        inherited: the ACL of the parent snapshot's top directory, or None.
+    """
+    target = {_PATH: b"", _XATTR_NAME: DEFAULT_ACL.encode()}
+    yield next(stream)  # the start
+    yield next(stream)  # the new subvolume
+    last = None
+    if inherited is not None:
+        yield _command(_REMOVE_XATTR, target)
+        last = _command(_SET_XATTR, target | {_XATTR_DATA: inherited})
+    for command in stream:
+        _, kind = _COMMAND.unpack_from(command)
+        if kind in (_SET_XATTR, _REMOVE_XATTR) and target.items() <= _attributes(command).items():
+            last = command if kind == _SET_XATTR else None
+            continue
+        if kind == _END and last:
+            yield last
+        yield command
+
+
+def _attributes(command: bytes) -> dict[int, bytes]:
+    found = {}
+    offset = _COMMAND.size
+    while offset + _ATTRIBUTE.size <= len(command):
+        kind, size_bytes = _ATTRIBUTE.unpack_from(command, offset)
+        offset += _ATTRIBUTE.size + size_bytes
+        found[kind] = command[offset - size_bytes : offset]
+    return found
+
+
+def _command(kind: int, attributes: dict[int, bytes]) -> bytes:
+    body = b"".join(_ATTRIBUTE.pack(key, len(value)) + value for key, value in attributes.items())
+    checksum = 0
+    for byte in _COMMAND.pack(len(body), kind) + body:
+        checksum ^= byte
+        for _ in range(8):
+            checksum = (checksum >> 1) ^ (_CRC32C_POLYNOMIAL if checksum & 1 else 0)
+    return struct.pack("<IHI", len(body), kind, checksum) + body
