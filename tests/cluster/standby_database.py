@@ -87,6 +87,7 @@ class Database:
     def saved_rows(self, node: str, volume: str = "") -> list[str]:
         """Exports a copy."""
         path = self.cluster.folder / "export.tar"
+        path.unlink(missing_ok=True)
         self.orch("volume", "export", "--from", node, volume or self.volume, str(path))
         return subprocess.check_output(["tar", "-xOf", path, "--wildcards", "*rows"], text=True).split()
 

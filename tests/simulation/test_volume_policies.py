@@ -6,13 +6,17 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from orch_manager.admission.volume_policies import write_policy_labels
 from orch_manager.api.node_data import check_node_removal
 from orch_manager.api.volume_listing import describe
+from orch_manager.api.volume_transfers.planning import suitable_targets
+from orch_manager.clock import IdSource
 from orch_manager.observability.metrics import ObjectCollector
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.census import Census
@@ -26,7 +30,7 @@ from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_rpc.errors import FailedPrecondition, ResourceExhausted
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from simulation.cluster import SimulatedCluster, stack
 from simulation.node_rig import node, running_cluster
 from simulation.reports import snapshot
@@ -221,6 +225,45 @@ async def test_nodes_without_btrfs(rig: Rig) -> None:
     pinned = database("pinned", volume="third", on="node0")
     assert "will wait" in " ".join(await rig.deploy(shop(database(), pinned, data={}, third=BTRFS)))
     assert "no btrfs for volume third" in tasks(rig.cluster, "pinned")[0].status.message
+
+
+@with_rig
+async def test_the_label_of_failover_needs_a_standby(rig: Rig) -> None:
+    """It is refused also for a volume that has no record yet."""
+    write = partial(write_policy_labels, labels={"new": {"orch.failover": "5m"}}, ids=IdSource(), what="no")
+    with pytest.raises(InvalidArgument, match="it needs a standby"):
+        await rig.cluster.store.update(write, reason="labels")
+
+
+@with_rig
+async def test_a_node_that_is_down_comes_before_other_constraints(rig: Rig) -> None:
+    """The volume has no standby because of that node, and not because the others were never meant to have it."""
+    service = database()
+    service.task.placement.constraints.append("node.hostname!=node0")
+    await rig.deploy(shop(service, data=STANDBY))
+    rig.cluster.agents[1].connected = False
+    await asyncio.sleep(120)
+    with pytest.raises(FailedPrecondition, match=r"take it: node1 is not ready.*activate node1 or bring it back"):
+        suitable_targets(rig.cluster.store, "no", ["data"], "node2", for_standby=True)
+
+
+@with_rig
+async def test_the_advice_for_a_failover_is_possible(rig: Rig) -> None:
+    """It is to wait while the lease runs, and a failover only if the standby is within reach."""
+    await rig.deploy(shop(data=STANDBY))
+    await rig.record_standby()
+    rig.cluster.agents[2].connected = False
+    await asyncio.sleep(120)
+    info = await call_as(rig.cluster, ADMIN, "ClusterInfo", ClusterInfoRequest())
+    info.troubled_volumes[0].copy.is_leased = True
+    waiting = {each.name: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
+    assert "fails over by itself 75 s after node2" in waiting["shop_db"].advice
+    assert not any("volume failover" in each.advice + each.command for each in waiting.values())
+    trouble = info.failover_troubles.add(volume="data", node_id="node2", why="why", is_due=True)
+    for node_id, command in (("", "backup ls data"), ("node2", "node ls"), ("node1", "volume failover data")):
+        trouble.standby_node_id = node_id
+        problems = {each.key: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
+        assert problems["volume/data/failover"].command == f"orch {command}"
 
 
 @with_rig

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+from pathlib import Path
 from typing import Final
 
 from orch_cli.archives import archive_output, open_archive
@@ -29,8 +30,17 @@ def _configure_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-o", "--output", default="", metavar="FILE", help="file to write (default: stdout)")
 
 
+def _require_new_file(path: str) -> None:
+    """The advice for a diverged copy is to save and remove it, with the same command each time."""
+    if Path(path).is_file():
+        why = "it exists, and may be all that is left of an earlier copy"
+        raise CliError(f"cannot write {path}", why, "choose another name, or remove the file")
+
+
 async def _run_export(arguments: argparse.Namespace) -> int:
     path = arguments.output or arguments.file
+    if arguments.source:
+        _require_new_file(path)
     with archive_output(path, durable=True) as file, transfer_display(quiet=arguments.quiet, logs=False) as show:
         async with connect(arguments) as cluster:
             chunks = cluster.volumes.export(arguments.name, source=arguments.source, on_progress=show)

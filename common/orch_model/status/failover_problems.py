@@ -73,7 +73,7 @@ def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             event.object_name,
             f"failed over {event.reason}",
             "whatever was written after that time is not in the volume",
-            "If the old node returns, its diverged copy has those writes. This notice ends by itself.",
+            "Those writes are in the old node's diverged copy until you remove it. This notice ends by itself.",
             "orch volume ls",
             since_unix_ms=event.timestamp_unix_ms,
             stack=stack_of_volume(snapshot, event.object_name),

@@ -18,7 +18,7 @@ from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
-from orch_model.status.standby_problems import stranded_standby
+from orch_model.status.standby_problems import automatic_failover_advice, stranded_standby
 from orch_model.volumes.copies import loss_advice
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Refusal, Service, Task
@@ -213,14 +213,18 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
 
 def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -> Finding:
     down = [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]
-    if down and (protection := stranded_standby(snapshot, volume)):
+    protection = stranded_standby(snapshot, volume) if down else None
+    repair: Repair | None = None
+    if protection and (automatic := automatic_failover_advice(snapshot, protection)):
+        advice = automatic
+    elif protection:
         advice = (
             f"Bring {snapshot.node_name(down[0])} back, and the task starts. "
             f"Or go on from the standby with `orch volume failover {quote(volume)}`, which says what would be lost."
         )
         if protection.has_backup:
             advice += f" For an earlier state, run `orch volume restore {quote(volume)}`."
-        repair: Repair | None = Repair(RepairKind.FAIL_OVER_VOLUME, volume)
+        repair = Repair(RepairKind.FAIL_OVER_VOLUME, volume)
     elif down:
         node = snapshot.node_name(down[0])
         advice = (
@@ -233,10 +237,8 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
         repair = Repair(RepairKind.RESTORE_VOLUME, volume)
     elif is_standalone(task):
         advice = "A container cannot change its node, so remove the container, and run it again."
-        repair = None
     else:
         advice = f"Let that node take the task, or move the data with `orch volume move {quote(volume)} NODE`."
-        repair = None
     return Finding("volume", "is waiting for its data", cause, advice, repair=repair)
 
 

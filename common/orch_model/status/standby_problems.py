@@ -9,6 +9,7 @@ from shlex import quote
 from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeProtection
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 
@@ -30,6 +31,16 @@ def stranded_standby(snapshot: Snapshot, volume: str) -> VolumeProtection | None
     """Returns the protection of a volume that is out of reach, if it has a standby."""
     found = (each for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
     return next((each for each in found if each.copy.standby.snapshot_id), None)
+
+
+def automatic_failover_advice(snapshot: Snapshot, volume: VolumeProtection) -> str:
+    """Returns what to do about a volume whose node is down if orch is about to switch it, or an empty string."""
+    copy = volume.copy
+    if not copy.is_leased or any(each.volume == copy.volume for each in snapshot.info.failover_troubles):
+        return ""
+    delay_s = (defaults.LEASE_MS + defaults.LEASE_MARGIN_MS) // 1000
+    node = snapshot.node_name(copy.node_id)
+    return f"Wait. The volume fails over by itself {delay_s} s after {node} fell silent, unless that node comes back."
 
 
 def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
@@ -73,7 +84,9 @@ def _conversion(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProb
         cause = f"its conversion has failed: {failure.why}"
         return replace(about, cause=cause, advice=advice, since_unix_ms=failure.since_unix_ms)
     cause = "its conversion is about to begin, or waits for a release in the stack of one of its users"
-    return replace(about, cause=cause, advice="If a release waits, promote it or roll it back.", command="orch ps")
+    return replace(
+        about, cause=cause, advice="Wait. If a release is stuck, promote it or roll it back.", command="orch ps"
+    )
 
 
 def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem) -> ClusterProblem:
@@ -94,14 +107,15 @@ def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem
     age = duration(max(0, snapshot.now_unix_ms - standby.taken_at_unix_ms))
     about = replace(about, summary=f"has a standby on {target} that is {age} old")
     if copy.node_id in snapshot.down:
-        advice = f"Bring {source} back, or go on from the standby, without the later writes."
-        if copy.is_leased and all(each.volume != copy.volume for each in snapshot.info.failover_troubles):
-            advice = f"It fails over by itself when its lease has ended, unless {source} comes back first."
+        advice, command = automatic_failover_advice(snapshot, volume), about.command
+        if not advice:
+            advice = f"Bring {source} back, or go on from the standby, without the later writes."
+            command = f"orch volume failover {quote(copy.volume)}"
         return replace(
             about,
             cause=failure.why or f"{source}, which has its data, is down",
             advice=advice,
-            command=f"orch volume failover {quote(copy.volume)}",
+            command=command,
             since_unix_ms=standby.taken_at_unix_ms,
         )
     return replace(

@@ -32,7 +32,7 @@ def protection_noun(spec: VolumeSpec) -> str:
 
 def has_policy(spec: VolumeSpec) -> bool:
     """Returns whether the spec has any of the policies."""
-    return is_protected(spec) or is_on_btrfs(spec)
+    return is_protected(spec) or is_on_btrfs(spec) or spec.HasField("failover")
 
 
 def pool_problem(node: Node) -> str:

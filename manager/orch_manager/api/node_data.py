@@ -145,12 +145,13 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
             "and then orch volume restore brings back each volume that has a backup"
         )
         if names := _with_standby(reader, node, lost):
-            advice = f"go on from the standby of {', '.join(names)} with orch volume failover VOLUME; or {advice}"
+            advice = f"go on from the standby of {', '.join(names)} with orch volume failover {names[0]}; or {advice}"
         raise FailedPrecondition(what, _refusal(dependents), advice)
     last_standbys = _last_standbys(reader, node)
     if last_standbys and not force:
-        why = f"it has the standby of {last_standbys}, whose own node is down or removed"
-        raise FailedPrecondition(what, why, "run orch volume failover VOLUME first, or repeat with --force to lose it")
+        why = f"it has the standby of {', '.join(last_standbys)}, whose own node is down or removed"
+        advice = f"run orch volume failover {last_standbys[0]} first, or repeat with --force to lose it"
+        raise FailedPrecondition(what, why, advice)
     runs = (task for task in reader.find(Task, node_id=node.id) if is_standalone(task))
     services = (reader.get(Service, task.service_id) for task in runs if not task.spec.standalone.auto_remove)
     names = sorted({each.spec.annotations.name for each in services if each and not each.pending_delete})
@@ -177,11 +178,11 @@ def _with_standby(reader: StoreReader, node: Node, volumes: Iterable[str]) -> li
     return [name for name in sorted(volumes) if has_standby(reader, copy_on(reader, name, node.id) or VolumeCopy())]
 
 
-def _last_standbys(reader: StoreReader, node: Node) -> str:
+def _last_standbys(reader: StoreReader, node: Node) -> list[str]:
     """Lists the volumes of which nothing but the standby on a node is within reach. Any other standby is replaced."""
     copies = (copy for copy in reader.find(VolumeCopy, btrfs=True) if copy.state in (CURRENT, LOST))
     sent = (copy for copy in copies if copy.standby.node_id == node.id and copy.standby.snapshot_id)
-    return ", ".join(sorted(copy.volume for copy in sent if not task_states.node_is_up(reader.get(Node, copy.node_id))))
+    return sorted(copy.volume for copy in sent if not task_states.node_is_up(reader.get(Node, copy.node_id)))
 
 
 def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyState.ValueType) -> None:

@@ -331,12 +331,17 @@ def suitable_targets(
         copies = [copy_on(reader, each, info.node.id) for each in volumes]
         kept = next((copy for copy in copies if copy and must_keep(copy.state)), None)
         reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
-        if reason:
+        is_wanted = not any(first_violated(constraints_of(task.spec), info.node) for task, _ in tasks)
+        if reason and is_wanted and info.node.id not in avoided:
+            # Its return is a smaller change than other constraints.
+            advice = f"activate {name} or bring it back (see orch node ls), or add a node"
+            obstacles.append(_Rejection(-1, f"{name} is {reason}", advice))
+        elif reason:
             obstacles.append(_Rejection(2, f"{name} is {reason}", "add or activate a node"))
         elif any(copy and copy.state == CURRENT for copy in copies):
             obstacles.append(_Rejection(1, f"{name} has a copy of its own", "add a node"))
         elif kept and not for_standby:
-            obstacles.append(_Rejection(-1, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
+            obstacles.append(_Rejection(-2, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif needs_pool and (problem := pool_problem(info.node)):
             obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))
         elif obstacle := _obstacle(tasks, info, needs_room=needs_room):
