@@ -234,21 +234,21 @@ class ClusterHandle:
         with rpc_errors("show the unlock key"):
             return (await self._connection.control.GetUnlockKey(control.GetUnlockKeyRequest())).unlock_key
 
-    async def set_autolock(self, *, enabled: bool) -> control.UnlockKeyResponse:
-        """Sets whether managers need a key to decrypt their state when they start.
-
-        Returns:
-            The key, and the managers that did not confirm the change.
-        """
+    async def set_autolock(self, *, enabled: bool) -> str:
+        """Sets whether managers need a key to decrypt their state when they start. Returns the `unlock_key`."""
         return await self._unlock_key(control.UNLOCK_KEY_ACTION_LOCK if enabled else control.UNLOCK_KEY_ACTION_DISABLE)
 
-    async def rotate_unlock_key(self) -> control.UnlockKeyResponse:
-        """Invalidates the unlock key. Returns the new one, and the managers that did not confirm the change."""
+    async def rotate_unlock_key(self) -> str:
+        """Invalidates the unlock key and returns the new one."""
         return await self._unlock_key(control.UNLOCK_KEY_ACTION_ROTATE)
 
-    async def _unlock_key(self, action: control.UnlockKeyAction.ValueType) -> control.UnlockKeyResponse:
+    async def _unlock_key(self, action: control.UnlockKeyAction.ValueType) -> str:
         with rpc_errors("lock the cluster"):
-            return await self._connection.control.UnlockKey(control.UnlockKeyRequest(action=action))
+            response = await self._connection.control.UnlockKey(control.UnlockKeyRequest(action=action))
+        for manager in response.unconfirmed_managers:
+            advice = "keep the previous key, if any, until that manager runs again"
+            self._connection.on_notice(Notice(f"{manager} did not confirm the change", advice=advice, is_warning=True))
+        return response.unlock_key
 
     async def backup(self, file: BinaryIO) -> None:
         """Writes the state to a file or pipe, for `Daemon.restore`. It contains all secrets and keys unencrypted.

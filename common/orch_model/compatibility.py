@@ -10,7 +10,6 @@ from google.protobuf.message import Message
 
 from orch_model.access.task_access import is_api_socket, socket_access
 from orch_model.access.teams import starts_with_team
-from orch_model.volumes.protection import POOLS_PROTOCOL_VERSION
 from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
@@ -31,8 +30,6 @@ BACKUPS_PROTOCOL_VERSION: Final = 3
 KEPT_LOGS_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes apply guards and the other options of routes.
 GUARDS_PROTOCOL_VERSION: Final = 4
-#: The first protocol version whose nodes have pools, standbys and leases.
-STANDBYS_PROTOCOL_VERSION: Final = POOLS_PROTOCOL_VERSION
 #: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
 USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")

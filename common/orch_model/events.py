@@ -16,9 +16,9 @@ from orch_proto.objects_pb2 import Task
 #: Receives an event of a node's image or volume: its action, the object's ID and Docker's attributes.
 StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
-#: The actions that do not continue a sentence as they are.
 #: The action of a volume that has switched to its standby.
 FAILED_OVER: Final = "failed over"
+#: The actions that do not continue a sentence as they are.
 _PHRASES: Final = {
     "gap": "is incomplete",
     "leader": "became the leader",

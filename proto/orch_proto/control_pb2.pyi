@@ -3417,17 +3417,17 @@ Global___BackupTrailer: _TypeAlias = BackupTrailer  # noqa: Y015
 class GetUnlockKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ONCE_SEALED_FIELD_NUMBER: _builtins.int
-    once_sealed: _builtins.bool
-    """Waits until the key is the one that this manager would need after a restart."""
+    ONLY_WAIT_SEALED_FIELD_NUMBER: _builtins.int
+    only_wait_sealed: _builtins.bool
+    """Returns no key, but waits until this manager would need the current one after a restart."""
     def __init__(
         self,
         *,
-        once_sealed: _builtins.bool = ...,
+        only_wait_sealed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["once_sealed", b"once_sealed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_wait_sealed", b"only_wait_sealed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

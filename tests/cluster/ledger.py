@@ -104,7 +104,6 @@ def rows_on(playground: Playground, node: int) -> set[str]:
     """Returns the rows in a node's copy."""
     archive = playground.folder / "rows.tar"
     archive.unlink(missing_ok=True)
-    archive.unlink(missing_ok=True)
     playground.orch("volume", "export", "--from", playground.node_layout(node).hostname, VOLUME, str(archive))
     with tarfile.open(archive) as tar:
         rows = tar.extractfile(next(member for member in tar if member.name.endswith("rows")))

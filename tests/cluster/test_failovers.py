@@ -50,6 +50,8 @@ def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
     assert "has diverged" in db.orch("volume", "move", "--force", db.volume, old, ok=False).stderr
     assert "has diverged" in db.orch("node", "drain", "--move-volumes", new, ok=False).stderr
     assert db.saved_rows(old) == ["first", "old-side", "late", "stop"]
+    again = db.orch("volume", "export", "--from", old, db.volume, str(cluster.folder / "export.tar"), ok=False)
+    assert "may be all that is left" in again.stderr
 
     cluster.power_off(new)
     db.orch("volume", "failover", "--force", db.volume)

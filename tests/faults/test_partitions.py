@@ -12,7 +12,7 @@ from cluster.playground_driver import Playground, wait_for
 from cluster.standbys import standby_playground
 
 ROUNDS = int(os.environ.get("ORCH_TEST_PARTITIONS") or 20)
-FAULTS = ("none", "orchd", "leader", "network", "one-way")
+FAULTS = ("orchd", "none", "leader", "network", "one-way")
 RUNS = (
     pytest.param(1, id="once", marks=pytest.mark.promise),
     pytest.param(ROUNDS, id="many", marks=(pytest.mark.long, pytest.mark.timeout(300 + 180 * ROUNDS))),
@@ -44,6 +44,7 @@ def partition(playground: Playground, number: int) -> None:
     assert {ack.row for ack in acks if ack.node == old} <= diverged
     assert {ack.row for ack in acks if ack.node == new} <= current
     cut_off = sum(ack.node == old for ack in acks[count:])
+    assert cut_off  # otherwise it may not have been the lease that silenced it
     role = "leader" if leader == old else "follower"
     print(f"round {number}, {role}, {fault}: {cut_off} rows while cut off, gap {first_new_s - last_old_s:.1f} s")
     wait_for(lambda: not playground.orch("volume", "rm", "--node", name, VOLUME, ok=False).status, "the removal", 60)

@@ -130,7 +130,8 @@ class Year:
 
     def _upgrade_to(self, version: str) -> None:
         """The database keeps its process, and answers every request."""
-        before, expected = self._second.run("pgrep httpd"), self._orders(self._first)
+        expected = wait_for(lambda: self._orders(self._second), "the database", LIMIT_S)
+        before = self._second.run("pgrep httpd")
         self._first.run("orch/deploy/install.sh --stage /opt/orch-new", timeout_s=1800)
         logins = " ".join(f"--ssh {host.name}=root@{host.address}" for host in (self._second, self._third))
         with ThreadPoolExecutor() as pool:

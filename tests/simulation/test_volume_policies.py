@@ -259,11 +259,25 @@ async def test_the_advice_for_a_failover_is_possible(rig: Rig) -> None:
     waiting = {each.name: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
     assert "fails over by itself 75 s after node2" in waiting["shop_db"].advice
     assert not any("volume failover" in each.advice + each.command for each in waiting.values())
+    info.troubled_volumes[0].copy.standby.node_id = "node2"  # which is down
+    stranded = find_problems(replace(snapshot(rig.cluster), info=info))
+    assert not any("fail" in each.advice + each.command for each in stranded)
     trouble = info.failover_troubles.add(volume="data", node_id="node2", why="why", is_due=True)
     for node_id, command in (("", "backup ls data"), ("node2", "node ls"), ("node1", "volume failover data")):
         trouble.standby_node_id = node_id
         problems = {each.key: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
         assert problems["volume/data/failover"].command == f"orch {command}"
+
+
+@with_rig
+async def test_a_standby_that_has_outlasted_its_key_is_offered(rig: Rig) -> None:
+    """It is all that is left of the data, so the advice must not be to start empty."""
+    await rig.deploy(shop(data=STANDBY))
+    await rig.record_standby()
+    rig.cluster.agents[2].connected = False
+    await asyncio.sleep(120)
+    await rig.deploy(shop(data={}))
+    assert "orch volume failover data" in (await rig.problems())["shop_db"].advice
 
 
 @with_rig

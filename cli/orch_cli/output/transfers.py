@@ -164,7 +164,7 @@ def _print_old_copies(volume: TransferredVolume) -> None:
         note(f"The data that {volume.target} had under that name is kept in {volume.kept_as}.")
 
 
-def print_failed_over(volumes: Iterable[TransferredVolume]) -> None:
+def print_failed_over(volumes: Iterable[TransferredVolume], *, may_lose_writes: bool) -> None:
     """Says from when the data is, and where later writes may be."""
     for volume in volumes:
         if not volume.backup_time_unix_ms:
@@ -172,7 +172,7 @@ def print_failed_over(volumes: Iterable[TransferredVolume]) -> None:
             continue
         moment = format_time(volume.backup_time_unix_ms)
         print(f"Failed over {volume.name} to {volume.target}, with the data as of {moment}.", flush=True)
-        if volume.source:
+        if volume.source and may_lose_writes:
             save = export_command(volume.name, volume.source)
             note(f"Any later writes are in the copy on {volume.source}. To save it when that node is up: {save}")
         _print_old_copies(volume)

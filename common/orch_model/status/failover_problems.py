@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from shlex import quote
 
 from orch_model.events import FAILED_OVER
 from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
+from orch_model.status.standby_problems import outage_advice
 from orch_proto import defaults
-from orch_proto.control_pb2 import FailoverTrouble
 
 
 def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[ClusterProblem]:
-    """Yields the problems. None follows from that of a node: it comes later, and needs a message of its own."""
+    """Yields the problems. They are not filed under the node's problem, because they come later and need a message."""
     if snapshot.info.no_leader_for_ms:
         yield from (_without_leader(snapshot, volume, no_leader_key) for volume in snapshot.info.leased_volumes)
     for trouble in snapshot.info.failover_troubles:
@@ -33,7 +32,8 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
                 stack=stack,
             )
             continue
-        summary, advice, command = _way_on(snapshot, trouble)
+        advice = outage_advice(snapshot, trouble.volume, trouble.node_id, trouble.standby_node_id)
+        summary = "waits for you to fail it over" if advice.offers_failover else "cannot fail over"
         if trouble.has_lease_ended:
             summary += f", and its users on {node} cannot answer, because their lease has ended"
         yield ClusterProblem(
@@ -43,21 +43,10 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
             trouble.volume,
             summary,
             trouble.why,
-            f"Bring {node} back, which loses nothing{advice}",
-            command,
+            advice.text,
+            advice.command,
             stack=stack,
         )
-
-
-def _way_on(snapshot: Snapshot, trouble: FailoverTrouble) -> tuple[str, str, str]:
-    """Returns the summary, the end of the advice, and a command that works now."""
-    volume = quote(trouble.volume)
-    if not trouble.standby_node_id:
-        return "cannot fail over", ". If it is lost for good, restore a backup.", f"orch backup ls {volume}"
-    if trouble.standby_node_id in snapshot.down:
-        standby = snapshot.node_name(trouble.standby_node_id)
-        return "cannot fail over", f", or {standby}, to go on from the standby.", "orch node ls"
-    return "waits for you to fail it over", ", or go on from the standby.", f"orch volume failover {volume}"
 
 
 def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -18,7 +18,7 @@ from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
-from orch_model.status.standby_problems import automatic_failover_advice, stranded_standby
+from orch_model.status.standby_problems import outage_advice, stranded_standby
 from orch_model.volumes.copies import loss_advice
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Refusal, Service, Task
@@ -215,16 +215,12 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
     down = [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]
     protection = stranded_standby(snapshot, volume) if down else None
     repair: Repair | None = None
-    if protection and (automatic := automatic_failover_advice(snapshot, protection)):
-        advice = automatic
-    elif protection:
-        advice = (
-            f"Bring {snapshot.node_name(down[0])} back, and the task starts. "
-            f"Or go on from the standby with `orch volume failover {quote(volume)}`, which says what would be lost."
-        )
-        if protection.has_backup:
-            advice += f" For an earlier state, run `orch volume restore {quote(volume)}`."
-        repair = Repair(RepairKind.FAIL_OVER_VOLUME, volume)
+    if protection:
+        advice, _, offers_failover = outage_advice(snapshot, volume, down[0], protection.copy.standby.node_id)
+        if offers_failover:
+            repair = Repair(RepairKind.FAIL_OVER_VOLUME, volume)
+            if protection.has_backup:
+                advice += f" For an earlier state, run `orch volume restore {quote(volume)}`."
     elif down:
         node = snapshot.node_name(down[0])
         advice = (
@@ -235,10 +231,10 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
             f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
         )
         repair = Repair(RepairKind.RESTORE_VOLUME, volume)
-    elif is_standalone(task):
-        advice = "A container cannot change its node, so remove the container, and run it again."
     else:
         advice = f"Let that node take the task, or move the data with `orch volume move {quote(volume)} NODE`."
+        if is_standalone(task):
+            advice += " A container cannot follow its data: for that, remove the container, and run it again."
     return Finding("volume", "is waiting for its data", cause, advice, repair=repair)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from shlex import quote
+from typing import NamedTuple
 
 from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
@@ -33,14 +34,35 @@ def stranded_standby(snapshot: Snapshot, volume: str) -> VolumeProtection | None
     return next((each for each in found if each.copy.standby.snapshot_id), None)
 
 
-def automatic_failover_advice(snapshot: Snapshot, volume: VolumeProtection) -> str:
-    """Returns what to do about a volume whose node is down if orch is about to switch it, or an empty string."""
-    copy = volume.copy
-    if not copy.is_leased or any(each.volume == copy.volume for each in snapshot.info.failover_troubles):
-        return ""
-    delay_s = (defaults.LEASE_MS + defaults.LEASE_MARGIN_MS) // 1000
-    node = snapshot.node_name(copy.node_id)
-    return f"Wait. The volume fails over by itself {delay_s} s after {node} fell silent, unless that node comes back."
+class OutageAdvice(NamedTuple):
+    """What to do about a volume whose node is silent."""
+
+    text: str
+    #: One that works now.
+    command: str
+    #: Whether a person should consider a failover.
+    offers_failover: bool = False
+
+
+def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id: str) -> OutageAdvice:
+    """Returns the advice for a volume on a silent node. `standby_node_id` is empty if it has no standby."""
+    node = snapshot.node_name(node_id)
+    bring_back = f"Bring {node} back, which loses nothing."
+    if not standby_node_id:
+        return OutageAdvice(
+            f"{bring_back} If it is lost for good, restore a backup.", f"orch backup ls {quote(volume)}"
+        )
+    if standby_node_id in snapshot.down:
+        standby = snapshot.node_name(standby_node_id)
+        return OutageAdvice(f"{bring_back} Or bring {standby} back, which has the standby.", "orch node ls")
+    is_leased = any(each.copy.is_leased for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
+    if is_leased and all(each.volume != volume for each in snapshot.info.failover_troubles):
+        delay_s = (defaults.LEASE_MS + defaults.LEASE_MARGIN_MS) // 1000
+        text = f"Wait. The volume fails over by itself {delay_s} s after {node} fell silent, unless that node returns."
+        return OutageAdvice(text, "orch volume ls")
+    command = f"orch volume failover {quote(volume)}"
+    text = f"{bring_back} Or go on from the standby with `{command}`, which says what would be lost."
+    return OutageAdvice(text, command, offers_failover=True)
 
 
 def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
@@ -107,10 +129,7 @@ def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem
     age = duration(max(0, snapshot.now_unix_ms - standby.taken_at_unix_ms))
     about = replace(about, summary=f"has a standby on {target} that is {age} old")
     if copy.node_id in snapshot.down:
-        advice, command = automatic_failover_advice(snapshot, volume), about.command
-        if not advice:
-            advice = f"Bring {source} back, or go on from the standby, without the later writes."
-            command = f"orch volume failover {quote(copy.volume)}"
+        advice, command, _ = outage_advice(snapshot, copy.volume, copy.node_id, standby.node_id)
         return replace(
             about,
             cause=failure.why or f"{source}, which has its data, is down",

@@ -19,7 +19,7 @@ from orch_model.x_orch_syntax import DURATION, Choice, Group, Part, Syntax, Text
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupPolicy
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, FailoverPolicy, VolumeSpec
-from orch_support.units import format_duration_ms
+from orch_support.units import format_duration_ms, parse_duration_ms
 
 #: The value that removes a policy.
 OFF: Final = "off"
@@ -33,6 +33,15 @@ def _parse_kept(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,3}", text):
         raise ValueError("expected a number from 0 to 999")
     return int(text)
+
+
+def _parse_period(text: str) -> int | None:
+    """A spec cannot tell 0 from no standby, and neither that nor an unset variable may remove one."""
+    if text == OFF:
+        return None
+    if period_ms := parse_duration_ms(text):
+        return period_ms
+    raise ValueError(f'expected a duration such as "1m", or "{OFF}"')
 
 
 _KEPT: Final = Text("NUMBER", _parse_kept, int)
@@ -142,7 +151,7 @@ POLICIES: Final = (
     Policy(
         "standby",
         "standby_ms",
-        DURATION,
+        Text("DURATION", _parse_period, format_duration_ms),
         help="how often another node gets a snapshot, at least 1m; see [the guide](../guides/standbys.md)",
         noun="a standby",
         expected="a duration",

@@ -7,7 +7,7 @@ from typing import Final
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
 
-#: The first protocol version whose nodes have pools.
+#: The first protocol version whose nodes have pools, standbys and leases.
 POOLS_PROTOCOL_VERSION: Final = 5
 #: The labels of the policies that `is_protected` looks for.
 PROTECTING_LABELS: Final = ("orch.backup", "orch.standby")

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Final
 
-from orch import Client, FailedPrecondition, NotFound, WriteResult
+from orch import Client, FailedPrecondition, NotFound, Notice, WriteResult
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.proposals import Proposal, Target, flags
@@ -60,10 +60,16 @@ async def fail_over_volume(call: Call, target: Target) -> Proposal:
         raise NotFound(f"cannot fail over volume {target.name}", "it was not found", "look for it under Volumes")
     plan = await volumes.plan_failover(target.name)
     names = ", ".join(each.name for each in plan.volumes)
+
+    async def run() -> WriteResult[Volume]:
+        notices: list[Notice] = []
+        await call.client.with_notices(notices.append).volumes.fail_over(target.name, snapshot_id=plan.snapshot_id)
+        return WriteResult(target.item, tuple(notice.what for notice in notices if notice.is_warning))
+
     return Proposal(
         ["volume", "failover", target.name],
         PlanStackResponse(warnings=plan.warnings),
-        partial(volumes.fail_over, target.name, snapshot_id=plan.snapshot_id),
+        run,
         [f"whatever was written to {names} after the snapshot will be missing"] if plan.snapshot_id else [],
         {"summary": plan.summary},
         terms=[plan.snapshot_id, plan.volumes[0].target],

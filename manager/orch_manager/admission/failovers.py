@@ -9,9 +9,10 @@ from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import CURRENT, copies_of, volume_sources
 from orch_manager.store.tables import StoreReader
 from orch_model.access.fences import fence_bypass
-from orch_model.compatibility import STANDBYS_PROTOCOL_VERSION, is_older_than, with_versions
+from orch_model.compatibility import is_older_than, with_versions
 from orch_model.services.modes import mention
 from orch_model.volumes.policies import record_name
+from orch_model.volumes.protection import POOLS_PROTOCOL_VERSION
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Volume
 from orch_rpc.errors import FailedPrecondition
@@ -31,7 +32,7 @@ def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
     involved = {copy.node_id for copy in copies if copy.state == CURRENT}
     involved.update(node.id for node in reader.find(Node, manages=True))
     nodes = filter(None, (reader.get(Node, node_id) for node_id in involved))
-    if old := [node for node in nodes if is_older_than(node.description.engine, STANDBYS_PROTOCOL_VERSION)]:
+    if old := [node for node in nodes if is_older_than(node.description.engine, POOLS_PROTOCOL_VERSION)]:
         why = f"{asks}, and these nodes are too old for that: {with_versions(old)}"
         raise FailedPrecondition(what, why, "upgrade them with `orch node upgrade`")
 

@@ -60,8 +60,8 @@ class Autolock:
         confirmations = await asyncio.gather(*(self._confirms(member) for member in members))
         for member, has_confirmed in zip(members, confirmations, strict=True):
             if not has_confirmed:
-                node = self._store.get(Node, member.node_id)
-                response.unconfirmed_managers.append(node.description.hostname if node else member.node_id)
+                node = self._store.get(Node, member.node_id) or Node()
+                response.unconfirmed_managers.append(node.description.hostname or member.node_id)
         return response
 
     async def wait_sealed(self) -> None:

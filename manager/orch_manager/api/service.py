@@ -316,8 +316,9 @@ class ControlService(ControlServicer):
     async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Returns the unlock key. With a stale read, the last manager that runs can help to unlock the others."""
         await self._barrier(stale=is_stale(context))
-        if request.once_sealed:
+        if request.only_wait_sealed:
             await self._autolock.wait_sealed()
+            return control.UnlockKeyResponse()
         return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
 
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:

@@ -80,7 +80,7 @@ class Peers:
         """
         with rpc_errors("change a manager's unlock key"):
             await ControlStub(self._channel_to(parse_address(address))).GetUnlockKey(
-                GetUnlockKeyRequest(once_sealed=True), metadata=current_call().caller.to_metadata()
+                GetUnlockKeyRequest(only_wait_sealed=True), metadata=current_call().caller.to_metadata()
             )
 
     async def is_reachable(self, address: str) -> bool:

@@ -51,5 +51,6 @@ def troubled_volumes(reader: StoreReader, now_ms: int) -> Iterator[VolumeProtect
     for copy in btrfs_copies(reader):
         found = protection_of(reader, copy)
         is_out_of_reach = not node_is_up(reader.get(Node, copy.node_id))
-        if lacks_protection(found, now_ms) or (found.standby_ms and is_out_of_reach):
+        has_or_needs_standby = found.standby_ms or found.copy.standby.snapshot_id  # one outlasts its key in an outage
+        if lacks_protection(found, now_ms) or (has_or_needs_standby and is_out_of_reach):
             yield found

@@ -214,8 +214,9 @@ async def test_a_shutdown_loses_nothing_until_the_node_returns(world: World) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("victim", ["leader", "source", "target"])
-@pytest.mark.parametrize("is_move", [True, False], ids=["move", "failover"])
+@pytest.mark.parametrize(
+    ("victim", "is_move"), [("leader", True), ("source", True), ("target", True), ("leader", False), ("target", False)]
+)
 def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: bool) -> None:
     """That holds at every step, and the target's diverged copy stays."""
 
@@ -260,6 +261,7 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
         for at in range(1, 100):
             if not await interrupt(world, at):
                 break
+        assert at > 1
         assert any(name.startswith(DATA) for name in old.diverged)
 
     in_world(scenario)()

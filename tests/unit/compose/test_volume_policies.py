@@ -41,8 +41,11 @@ def test_off_outranks_a_label() -> None:
     [
         ("x-orch: {standby: 30s}", "at least 1m"),
         ("labels: {orch.standby: 59s}", "at least 1m"),
+        ("x-orch: {standby: 0s}", '"off"'),
+        ("x-orch: {standby: 0}", '"off"'),
+        ("labels: {orch.standby: ''}", "duration"),
         ("x-orch: {standby: true}", '"1m"'),
-        ("x-orch: {standby: often}", "expected a duration"),
+        ("x-orch: {standby: often}", "a duration needs"),
         ("x-orch: {snapshots: zfs}", "btrfs"),
         ("x-orch: {standby: 1m}, driver_opts: {o: bind, device: /x}", "driver_opts cannot have a standby"),
         ("x-orch: {snapshots: btrfs}, name: 'd-{{.Node.ID}}'", "only one placeholder"),

@@ -6,9 +6,8 @@ import argparse
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, warn
+from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_proto.control_pb2 import UnlockKeyResponse
 
 _KEY_INSTRUCTIONS: Final = """\
 After a manager restarts, run orch cluster unlock on its host and enter this key:
@@ -29,14 +28,11 @@ def _configure_lock(parser: argparse.ArgumentParser) -> None:
 async def _run_lock(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         if arguments.rotate:
-            response = await cluster.cluster.rotate_unlock_key()
+            key = await cluster.cluster.rotate_unlock_key()
         elif arguments.show:
-            response = UnlockKeyResponse(unlock_key=await cluster.cluster.unlock_key())
+            key = await cluster.cluster.unlock_key()
         else:
-            response = await cluster.cluster.set_autolock(enabled=not arguments.off)
-    for manager in response.unconfirmed_managers:
-        warn(f"{manager} did not confirm the change: keep the previous key, if any, until that manager runs again")
-    key = response.unlock_key
+            key = await cluster.cluster.set_autolock(enabled=not arguments.off)
     if not key:
         if not arguments.quiet:
             print("The cluster is not locked: managers start without a key.")

@@ -333,7 +333,7 @@ def suitable_targets(
         reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
         is_wanted = not any(first_violated(constraints_of(task.spec), info.node) for task, _ in tasks)
         if reason and is_wanted and info.node.id not in avoided:
-            # Its return is a smaller change than other constraints.
+            # Shown before the nodes that a constraint excludes, which were never meant to have the volume.
             advice = f"activate {name} or bring it back (see orch node ls), or add a node"
             obstacles.append(_Rejection(-1, f"{name} is {reason}", advice))
         elif reason:
