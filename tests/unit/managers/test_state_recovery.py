@@ -114,7 +114,7 @@ def test_a_changed_unlock_key_is_on_the_disks_when_it_is_returned(tmp_path: Path
             async with cluster.nodes[1].control() as stub:
                 response = await stub.UnlockKey(control.UnlockKeyRequest(action=control.UNLOCK_KEY_ACTION_ROTATE))
             assert await _all_sealed(cluster.nodes[:2], response.unlock_key)
-            assert response.unconfirmed_managers == [cluster.nodes[2].node_id]
+            assert response.unconfirmed_managers == [cluster.nodes[2].name]
 
     asyncio.run(scenario())
 
