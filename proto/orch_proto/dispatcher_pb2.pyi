@@ -611,6 +611,7 @@ class SessionOpen(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     DETACHED_FOR_MS_FIELD_NUMBER: _builtins.int
+    TOPIC_DIGESTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     highest_term: _builtins.int
     """The highest leader term that this agent has accepted."""
@@ -623,6 +624,10 @@ class SessionOpen(_message.Message):
     def running_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of the tasks that are running and have not been told to stop."""
 
+    @_builtins.property
+    def topic_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`EndpointBatch.digest` of the topics that the agent has from its last session."""
+
     def __init__(
         self,
         *,
@@ -632,10 +637,11 @@ class SessionOpen(_message.Message):
         version: _builtins.str = ...,
         running_tasks: _abc.Iterable[_builtins.str] | None = ...,
         detached_for_ms: _builtins.int = ...,
+        topic_digests: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "detached_for_ms", b"detached_for_ms", "highest_term", b"highest_term", "node_id", b"node_id", "running_tasks", b"running_tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "detached_for_ms", b"detached_for_ms", "highest_term", b"highest_term", "node_id", b"node_id", "running_tasks", b"running_tasks", "topic_digests", b"topic_digests", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1259,12 +1265,16 @@ class EndpointBatch(_message.Message):
     REMOVED_SERVICES_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     REMOVED_PEERS_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    RENUMBERING_FIELD_NUMBER: _builtins.int
     topic: _builtins.int
     after: _builtins.int
     """The version that the node must have. Absent in a snapshot, which replaces the topic. What is too large for one
     batch continues in others, in which it equals `version`.
     """
     version: _builtins.int
+    digest: _builtins.str
+    """Identifies the rows and peers of `version` without their handles, so every leader computes the same one."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceEndpoints]:
         """New and changed services, without their tasks."""
@@ -1291,6 +1301,10 @@ class EndpointBatch(_message.Message):
 
     @_builtins.property
     def removed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def renumbering(self) -> Global___Renumbering:
+        """In a snapshot, instead of its nodes, rows and peers: the agent takes them from its topic with this `digest`."""
+
     def __init__(
         self,
         *,
@@ -1305,16 +1319,42 @@ class EndpointBatch(_message.Message):
         removed_services: _abc.Iterable[_builtins.str] | None = ...,
         peers: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         removed_peers: _abc.Iterable[_builtins.str] | None = ...,
+        digest: _builtins.str = ...,
+        renumbering: Global___Renumbering | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "renumbering", b"renumbering"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "nodes", b"nodes", "peers", b"peers", "removed", b"removed", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "rows", b"rows", "services", b"services", "states", b"states", "topic", b"topic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "digest", b"digest", "nodes", b"nodes", "peers", b"peers", "removed", b"removed", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "renumbering", b"renumbering", "rows", b"rows", "services", b"services", "states", b"states", "topic", b"topic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
     _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__after) -> _WhichOneofReturnType__after | None: ...
 
 Global___EndpointBatch: _TypeAlias = EndpointBatch  # noqa: Y015
+
+@_typing.final
+class Renumbering(_message.Message):
+    """The new handles of a topic's nodes, sorted by ID and address, and then of its rows, sorted by service, task and network."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Each is the difference from the previous handle, which compresses well."""
+
+    def __init__(
+        self,
+        *,
+        steps: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Renumbering: _TypeAlias = Renumbering  # noqa: Y015
 
 @_typing.final
 class RowNode(_message.Message):

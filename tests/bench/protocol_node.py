@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 import grpc.aio
+import zstandard
 
 from orch_agent.assignments import Assignments
 from orch_agent.session.managers import ManagerQueue
@@ -57,6 +59,13 @@ class Observations:
     active_s: float = 0.0
 
 
+@lru_cache(maxsize=1000)
+def digest_in(frame: bytes) -> tuple[int, str]:
+    """Returns a frame's topic and digest. All nodes get the same frames, and share a processor."""
+    batch = wire.EndpointBatch.FromString(zstandard.decompress(frame))
+    return batch.topic, batch.digest
+
+
 class Node:
     """One node's side of the protocol."""
 
@@ -71,6 +80,7 @@ class Node:
         )
         self.witness: Assignments | None = None
         self.tasks: dict[str, HeldTask] = {}
+        self.digests: dict[int, str] = {}
         self.queued: dict[str, int] = {}
         self.in_flight: dict[str, int] = {}
         self.ack_may_wait = False
@@ -138,7 +148,7 @@ class Node:
     async def session(self, call: grpc.aio.StreamStreamCall, workers: list[asyncio.Task[None]]) -> str:
         """Serves one session and returns why it ended."""
         counts = self.seen.counts
-        opening = wire.SessionOpen(node_id=self.id, description=self.description)
+        opening = wire.SessionOpen(node_id=self.id, description=self.description, topic_digests=self.digests.values())
         async with asyncio.timeout(self.timing.attach_wait_s(is_connected=False)):
             await call.write(wire.AgentMessage(open=opening))
         async with asyncio.timeout(self.timing.attach_wait_s(is_connected=True)):
@@ -205,6 +215,11 @@ class Node:
     def assigned(self, assignments: wire.AssignmentSet) -> None:
         if self.witness:
             self.witness.apply(assignments)
+        if assignments.type == wire.ASSIGNMENT_SET_TYPE_COMPLETE and assignments.results_in != self.holds:
+            self.digests, self.holds = {}, assignments.results_in
+        self.digests.update(map(digest_in, assignments.endpoint_batches))
+        for topic in assignments.dropped_topics:
+            del self.digests[topic]
         for change in assignments.changes:
             if not change.assignment.HasField("task"):
                 continue

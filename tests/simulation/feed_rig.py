@@ -64,7 +64,8 @@ class Reader:
     async def attach(self) -> None:
         self.detach()
         node = self.rig.store.get(Node, self.node_id) or Node()
-        self.session = await self.rig.registry.register(self.node_id, copy.deepcopy(node.description), "", 0)
+        description, digests = copy.deepcopy(node.description), self.agent.topic_digests()
+        self.session = await self.rig.registry.register(self.node_id, description, "", 0, topic_digests=digests)
         self.stream = _Stream(self.rig.registry, self.session, self, self)  # type: ignore[arg-type]  # no managers
         self.sender = asyncio.create_task(self.stream._send())
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from followers import describe
-from orch_agent.assignments import AssignmentDelta, AssignmentSequenceError
+from orch_agent.assignments import AssignmentDelta, Assignments, AssignmentSequenceError
 from orch_agent.endpoint_topics import EndpointTopics
 from orch_manager.dispatcher import feed, topics
 from orch_manager.dispatcher.endpoints import gets_traffic
@@ -186,6 +186,35 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
         run(scenario())
 
 
+def test_a_new_leader_does_not_send_the_endpoints_again() -> None:
+    """That also holds for a node that arrives after a change. Later changes refer to the new leader's handles."""
+
+    def frame_bytes(node: Reader) -> int:
+        return sum(len(frame) for message in node.received for frame in message.assignments.endpoint_batches)
+
+    async def scenario() -> None:
+        web = service("web0", "a")
+        async with attached(3, network("a"), web) as rig:
+            tasks = [task(web, number, node_id_of(number % 3)) for number in range(200, 0, -1)]
+            for each in tasks:
+                await rig.create(each)
+                await asyncio.sleep(0.1)
+            await rig.new_term()
+            early, late, restarted = rig.nodes.values()
+            restarted.agent = Assignments()
+            for node, changed in zip(rig.nodes.values(), tasks, strict=False):
+                node.received.clear()
+                await node.attach()
+                await asyncio.sleep(1)
+                await change_task(rig, "stop", changed, 0)
+                await asyncio.sleep(1)
+            assert max(frame_bytes(early), frame_bytes(late)) < frame_bytes(restarted) / 2
+            for node in rig.nodes.values():
+                check(rig, node)
+
+    run(scenario())
+
+
 def test_a_missed_version_ends_the_session() -> None:
     """The node does not apply a delta on top of a gap."""
     topic, node = topics.Topic(1, frozenset()), EndpointTopics()
@@ -193,6 +222,8 @@ def test_a_missed_version_ends_the_session() -> None:
     for address in ("192.0.2.1", "192.0.2.2"):
         topic.set_peer(address, b"")
         topic.commit()
+    broken = copy.deepcopy(node)
     with pytest.raises(AssignmentSequenceError):
-        copy.deepcopy(node).apply(topic.since(1), ())
+        broken.apply(topic.since(1), ())
+    assert not broken.digests()  # so its next session gets everything
     assert len(node.apply(topic.since(0), ()).peers) == 2

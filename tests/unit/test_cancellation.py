@@ -194,7 +194,7 @@ def test_a_cancelled_session_does_not_reconnect(messages: list[ManagerMessage]) 
             dial=lambda _: channel,
             describe=NodeDescription,
             reporter=Mock(next_batch=asyncio.Event().wait),
-            worker=Mock(running_task_ids=list),
+            worker=Mock(running_task_ids=list, topic_digests=list),
             calls=Mock(),
             relay=Mock(),
             handler=Mock(),

@@ -249,6 +249,7 @@ class SessionClient:
             version=VERSION,
             running_tasks=self._worker.running_task_ids(),
             detached_for_ms=detached_for_ms,
+            topic_digests=self._worker.topic_digests(),
         )
         wait_s = self._timing.attach_wait_s(is_connected=False)
         try:

@@ -115,6 +115,10 @@ class Worker:
 
     # ---- from the leader ---------------------------------------------------------------------------
 
+    def topic_digests(self) -> list[str]:
+        """Returns `SessionOpen.topic_digests`."""
+        return self._assignments.topic_digests()
+
     def apply_assignments(self, received: dispatcher.AssignmentSet) -> None:
         """Applies an assignment set: starts new tasks, updates existing ones and stops removed ones.
 

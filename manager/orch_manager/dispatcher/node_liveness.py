@@ -207,6 +207,7 @@ class SessionRegistry:
         running: Sequence[str] = (),
         *,
         detached_for_ms: int = 0,
+        topic_digests: Sequence[str] = (),
     ) -> AgentSession:
         """Opens a session for an agent and marks its node READY. It keeps the `running` tasks that have not moved.
 
@@ -252,7 +253,13 @@ class SessionRegistry:
             unwritten = description, address
         session_id = self.ids.new()
         assignments = NodeAssignments(
-            node_id, self.store, self.distributor.feed, session_id[-8:], self._leadership_id, description=description
+            node_id,
+            self.store,
+            self.distributor.feed,
+            session_id[-8:],
+            self._leadership_id,
+            description=description,
+            topic_digests=topic_digests,
         )
         session = AgentSession(session_id, node_id, assignments)
         session.unwritten = unwritten

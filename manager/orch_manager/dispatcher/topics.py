@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter, deque
-from collections.abc import Hashable, Iterable
-from itertools import count, takewhile
+from collections.abc import Collection, Hashable, Iterable
+from itertools import count, pairwise, takewhile
 from typing import Final, NamedTuple
 
 import zstandard
 
 from orch_manager.dispatcher.endpoints import Row
-from orch_proto.dispatcher_pb2 import EndpointBatch, RowNode, ServiceEndpoints
+from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, RowNode, ServiceEndpoints
 from orch_rpc.batching import by_size
 
 #: A log is kept to about twice the size of a snapshot, beyond which the snapshot serves a slow node better.
 _LOG_BYTES_PER_ENTRY: Final = 64
 _SHORTEST_LOG_BYTES: Final = 16 * 1024
+#: The nodes that attach together all need the same renumbering, so few are kept.
+_RENUMBERINGS: Final = 4
+_DIGEST_BITS: Final = 256
 _compress: Final = zstandard.ZstdCompressor(level=1).compress
 
 
@@ -78,8 +82,8 @@ class Topic:
         self.need_peers: set[str] = set()
         #: Each entry is an encoded `EndpointBatch`. Protobuf merges concatenated messages, so together they are one.
         self._entries: dict[Hashable, bytes] = {}
-        #: The handles of rows by task and network, and of nodes by ID and address. A worker can make the two equal.
-        self._handles: dict[tuple[str, str], int] = {}
+        #: The handles of rows by service, task and network, and of nodes by ID and address.
+        self._handles: dict[tuple[str, str, str], int] = {}
         self._node_handles: dict[tuple[str, str], int] = {}
         self._next_handle = count(1)
         self._rows_on: Counter[tuple[str, str]] = Counter()
@@ -94,6 +98,10 @@ class Topic:
         self._log_start = self._log_bytes = 0
         self._snapshot: _Encoded | None = None
         self._snapshot_credit_bytes = 0
+        #: The sum of the hashes of all rows and peers, which does not depend on the order of their changes.
+        self._hash_sum = 0
+        #: Snapshots for the nodes that have the same rows and peers from an earlier session, by digest.
+        self._renumberings: dict[str, _Encoded] = {}
 
     def set_header(self, header: ServiceEndpoints, guarded: ServiceEndpoints | None = None) -> None:
         """Adds a service, or changes anything but its rows. Nodes that apply guards get `guarded`, if it is given."""
@@ -123,7 +131,8 @@ class Topic:
     def set_row(self, old: Row | None, new: Row | None) -> None:
         """Adds, changes or removes a row. If only its state changes, nodes get only its handle."""
         if old and new and old._replace(state=new.state) == new:
-            handle = self._handles[new.task_id, new.network_id]
+            handle = self._handles[new.key]
+            self._hash_sum += _hash(new) - _hash(old)
             self._entries[handle] = self._row_entry(handle, new).SerializeToString()
             self._changes.states[handle] = new.state
             return
@@ -136,16 +145,20 @@ class Topic:
         if old:
             self._changes.removed.append(self._remove_row(old))
         if new:
-            handle = self._handles[new.task_id, new.network_id] = next(self._next_handle)
+            handle = self._handles[new.key] = next(self._next_handle)
+            self._hash_sum += _hash(new)
             self._add(handle, self._row_entry(handle, new))
 
     def set_peer(self, address: str, key: bytes | None) -> None:
         """Adds, changes or removes a data-path address."""
         entry = EndpointBatch(peers={address: key or b""})
-        if key is None and self._entries.pop(address, b""):
+        before = self._entries.get(address)
+        if key is None and before:
+            del self._entries[address]
             self._changes.removed_peers.append(address)
-        elif key is not None and self._entries.get(address) != entry.SerializeToString():
+        elif key is not None and before != entry.SerializeToString():
             self._add(address, entry)
+        self._hash_sum += _hash(self._entries.get(address)) - _hash(before)
 
     def _row_entry(self, handle: int, row: Row) -> EndpointBatch:
         entry = EndpointBatch()
@@ -164,7 +177,8 @@ class Topic:
             node_handle = self._node_handles.pop(row.node)
             self._changes.removed.append(node_handle)
             del self._rows_on[row.node], self._entries[node_handle]
-        handle = self._handles.pop((row.task_id, row.network_id))
+        handle = self._handles.pop(row.key)
+        self._hash_sum -= _hash(row)
         del self._entries[handle]
         return handle
 
@@ -187,15 +201,18 @@ class Topic:
             self._snapshot = None
         return True
 
-    def since(self, version: int | None, *, with_guards: bool = False) -> list[bytes]:
-        """Returns the frames that bring a node from a version, or from nothing, to the current one."""
+    def since(self, version: int | None, *, with_guards: bool = False, digests: Collection[str] = ()) -> list[bytes]:
+        """Returns the frames that bring a node from a version, or from nothing, to the current one.
+
+        Args:
+            version: the last one that the node has got in this session.
+            with_guards: whether it applies guards.
+            digests: those of the topics that it has from an earlier session.
+        """
         steps: list[_Encoded] = []
         if version is None or version < self._log_start:
-            if self._snapshot is None:
-                self._snapshot = self._encode(self._entries.values(), self._guarded, after=None)
-                # It is reused until the log that must follow it has a quarter of its size.
-                self._snapshot_credit_bytes = self._snapshot.size_bytes // 4
-            version, steps = self._snapshot.version, [self._snapshot]
+            start = self._renumbering(digests) or self._full_snapshot()
+            version, steps = start.version, [start]
         newer = list(takewhile(lambda logged: logged.version > version, reversed(self._log)))
         frames = []
         for step in (*steps, *reversed(newer)):
@@ -203,6 +220,37 @@ class Topic:
             if with_guards:
                 frames += step.guard_frames
         return frames
+
+    def _full_snapshot(self) -> _Encoded:
+        if self._snapshot is None:
+            self._snapshot = self._encode(self._entries.values(), self._guarded, after=None)
+            # It is reused until the log that must follow it has a quarter of its size.
+            self._snapshot_credit_bytes = self._snapshot.size_bytes // 4
+        return self._snapshot
+
+    def _renumbering(self, digests: Collection[str]) -> _Encoded | None:
+        """Returns a snapshot without rows and peers, if a node has those of this version or of a recent one.
+
+        The first node that reaches a new leader usually has the current ones. It leaves the result for all others,
+        whatever changes until they arrive.
+        """
+        for digest, encoded in self._renumberings.items():
+            if digest in digests and encoded.version >= self._log_start:
+                return encoded
+        digest = self._digest()
+        if digest not in digests:
+            return None
+        handles = [handle for table in (self._node_handles, self._handles) for _, handle in sorted(table.items())]
+        steps = [after - before for before, after in pairwise([0, *handles])]
+        entries = [EndpointBatch(renumbering=Renumbering(steps=steps)).SerializeToString()]
+        entries += [self._entries[service_id] for service_id in self.service_ids]
+        if len(self._renumberings) >= _RENUMBERINGS:
+            del self._renumberings[next(iter(self._renumberings))]
+        self._renumberings[digest] = self._encode(entries, self._guarded, after=None)
+        return self._renumberings[digest]
+
+    def _digest(self) -> str:
+        return f"{self._hash_sum % (1 << _DIGEST_BITS):x}"
 
     def _encode(self, entries: Iterable[bytes], guarded: dict[str, bytes], *, after: int | None) -> _Encoded:
         guard_frames = self._frames(guarded.values(), after=self.version) if guarded else []
@@ -212,7 +260,11 @@ class Topic:
         frames = []
         parts = list(by_size(entries, len)) or [[]]  # even an empty topic must send its version
         for part in parts:
-            head = EndpointBatch(topic=self.number, after=after, version=self.version)
+            head = EndpointBatch(topic=self.number, after=after, version=self.version, digest=self._digest())
             frames.append(_compress(b"".join([head.SerializeToString(), *part])))
             after = self.version
         return frames
+
+
+def _hash(entry: Row | bytes | None) -> int:
+    return int.from_bytes(hashlib.sha256(repr(entry).encode()).digest()) if entry else 0

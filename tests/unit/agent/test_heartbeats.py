@@ -35,7 +35,7 @@ async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> S
             dial=lambda _: channel,
             describe=NodeDescription,
             reporter=Mock(next_batch=asyncio.Event().wait),
-            worker=Mock(running_task_ids=list),
+            worker=Mock(running_task_ids=list, topic_digests=list),
             calls=Mock(),
             relay=Mock(),
             handler=Mock(),

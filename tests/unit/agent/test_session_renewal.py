@@ -74,7 +74,7 @@ async def session(directory: Path) -> AsyncIterator[tuple[Leader, SessionClient]
             dial=lambda _: channel,
             describe=NodeDescription,
             reporter=Mock(next_batch=asyncio.Event().wait),
-            worker=Mock(running_task_ids=list),
+            worker=Mock(running_task_ids=list, topic_digests=list),
             calls=Mock(),
             relay=Mock(),
             handler=Mock(session_opened=lambda _: opened.set()),
