@@ -175,6 +175,14 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
             await rig.settle()
             for node in rig.nodes.values():
                 check(rig, node)
+            await rig.new_term()
+            await asyncio.gather(*(node.attach() for node in rig.nodes.values()))
+            await rig.settle()
+            for each in rig.store.all(Task)[::2]:  # by the handles that the new leader has given them
+                await change_task(rig, "stop", each, 0)
+            await rig.settle()
+            for node in rig.nodes.values():
+                check(rig, node)
             used = {rig.registry.distributor.feed.topic_of(item.id) for item in rig.store.all(Service)} - {None}
             assert set(rig.registry.distributor.feed._topics.values()) == used
 
