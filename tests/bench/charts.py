@@ -23,7 +23,9 @@ PANELS = {
 
 
 def quantity(value: float, unit: str) -> str:
-    """Formats a figure with at most three digits."""
+    """Formats a figure with three digits, or as a whole number."""
+    if value >= 1000:
+        return f"{value:,.0f} {unit}"
     return f"{value * 1000:.3g} ms" if unit == "s" and value < 0.1 else f"{value:.3g} {unit}"
 
 

@@ -24,6 +24,9 @@ from bench import comparison, dockerd
 from bench.playground_setup import SLEEPER, bench_playground, build_image, summary, three_managers
 from cluster.playground_driver import ORCH, Playground
 
+#: Both clean up in the background after a removal, which must not count against the other.
+SETTLE_S = 3.0
+
 
 def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     """Returns the seconds taken by a deploy and by the following removal."""
@@ -88,7 +91,9 @@ def main() -> None:
             for _ in range(options.rounds):
                 ours.append(timed_deploy(playground, replicas))
                 if peer is not None:
+                    time.sleep(SETTLE_S)
                     theirs.append((peer.deploy("bench", replicas), peer.remove("bench")))
+                    time.sleep(SETTLE_S)
             for index, label in enumerate(("deploy", "rm")):
                 own = sorted(pair[index] for pair in ours)
                 print(f"{label} of {replicas}: orch   {summary(own)}")

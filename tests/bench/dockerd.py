@@ -207,7 +207,7 @@ def _daemon(unshare: list[str], *options: str) -> Iterator[Docker]:
         daemon.wait()
         time.sleep(1)
         log.close()
-        _remove(directory)
+        remove_with_cgroups(directory)
 
 
 def _root_file_system(directory: Path) -> bytes:
@@ -221,7 +221,8 @@ def _root_file_system(directory: Path) -> bytes:
     return subprocess.run(["tar", "-C", str(tree), "-c", "."], capture_output=True, check=True).stdout
 
 
-def _remove(directory: Path) -> None:
+def remove_with_cgroups(directory: Path) -> None:
+    """Removes a daemon's directory, and the cgroups of the same name."""
     for hierarchy in Path("/sys/fs/cgroup").iterdir():
         for root, _, _ in os.walk(hierarchy / directory.name, topdown=False):
             try:

@@ -6,7 +6,7 @@ Runs three managers with default settings on each engine, and takes one round on
 starts a write every 20 ms. The clock stops at the first response to a write that started after the kill. It also
 reports when the first such write on each follower was answered, which is what a client sees that sends only one.
 --pause sends SIGSTOP instead of SIGKILL, so connections stay open. --peer adds rounds on three managers of Docker
-Swarm, which start afresh each time and get a write every 100 ms.
+Swarm and on three servers of Nomad, which start afresh each time and get a write every 100 ms.
 `raft_etcd.py --failovers` compares the Raft engine alone with etcd.
 """
 
@@ -19,6 +19,7 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -28,7 +29,7 @@ import grpc.aio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench import comparison, dockerd
+from bench import comparison, dockerd, nomad
 from bench.playground_setup import DATASTORES, summary, three_managers
 from cluster.consensus_faults import converged
 from cluster.playground_driver import Playground
@@ -39,8 +40,8 @@ from orch_support.cancellation import TaskGroup
 _TRY_EVERY_S = 0.02
 _TRY_LIMIT_S = 10.0
 _ROUND_LIMIT_S = 30.0
-_SWARM_EVERY_S = 0.1
-_SWARM_TRIES = 1200
+_PEER_EVERY_S = 0.1
+_PEER_TRIES = 1200
 
 
 class Writer:
@@ -100,24 +101,44 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> tupl
     return first_s - killed_s.result(), waiting_s - killed_s.result()
 
 
-def fail_over_swarm(*, pause: bool) -> float:
-    """Returns the seconds from the kill of Swarm's leader to the first successful write."""
+def first_write_s(leader_pid: int, write: Callable[[int], object], *, pause: bool) -> float:
+    """Kills a competitor's leader, and returns the seconds until one of the numbered writes succeeds."""
     answered_s: list[float] = []
 
-    def write(manager: dockerd.Docker, number: int) -> None:
+    def attempt(number: int) -> None:
         with suppress(RuntimeError, OSError):
-            manager.post("/secrets/create", {"Name": f"write-{number}", "Data": "eA=="}, _TRY_LIMIT_S)
+            write(number)
             answered_s.append(time.monotonic())
 
-    with ThreadPoolExecutor(_SWARM_TRIES) as threads, dockerd.three_managers() as (leader, *followers):
-        os.kill(leader.pid, signal.SIGSTOP if pause else signal.SIGKILL)
+    with ThreadPoolExecutor(_PEER_TRIES) as threads:
+        os.kill(leader_pid, signal.SIGSTOP if pause else signal.SIGKILL)
         killed_s = time.monotonic()
-        for number in range(_SWARM_TRIES):
-            threads.submit(write, followers[number % 2], number)
-            time.sleep(_SWARM_EVERY_S)
+        for number in range(_PEER_TRIES):
+            threads.submit(attempt, number)
+            time.sleep(_PEER_EVERY_S)
             if answered_s:
                 return min(answered_s) - killed_s
-    raise TimeoutError("Swarm elected no leader")
+    raise TimeoutError("no leader was elected")
+
+
+def fail_over_swarm(*, pause: bool) -> float:
+    """Returns the seconds from the kill of Swarm's leader to the first successful write."""
+    with dockerd.three_managers() as (leader, *followers):
+
+        def write(number: int) -> None:
+            followers[number % 2].post("/secrets/create", {"Name": f"write-{number}", "Data": "eA=="}, _TRY_LIMIT_S)
+
+        return first_write_s(leader.pid, write, pause=pause)
+
+
+def fail_over_nomad(*, pause: bool) -> float:
+    """Returns the seconds from the kill of Nomad's leader to the first successful write."""
+    with nomad.three_servers() as (leader, *followers):
+
+        def write(number: int) -> None:
+            followers[number % 2].call(f"namespace/write-{number}", {"Name": f"write-{number}"}, _TRY_LIMIT_S)
+
+        return first_write_s(leader.pid, write, pause=pause)
 
 
 def main() -> None:
@@ -126,11 +147,16 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--pause", action="store_true", help="stop the leader instead of killing it")
     parser.add_argument("--datastore", choices=DATASTORES, help="measure only this engine")
-    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm alternately with orch")
+    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm and Nomad alternately with orch")
     options = parser.parse_args()
     if options.peer and (reason := dockerd.unavailable_reason()):
         sys.exit(f"no peer: {reason}")
-    swarm_s: list[float] = []
+    peers = {"Swarm": fail_over_swarm} if options.peer else {}
+    if options.peer and (reason := nomad.unavailable_reason()):
+        print(f"without Nomad: {reason}")
+    elif options.peer:
+        peers["Nomad"] = fail_over_nomad
+    peers_s: dict[str, list[float]] = {name: [] for name in peers}
     how = "stopped" if options.pause else "killed"
     found: dict[str, list[tuple[float, float]]] = {name: [] for name in DATASTORES if options.datastore in (None, name)}
     with ExitStack() as stack:
@@ -141,15 +167,15 @@ def main() -> None:
                 found[name].append((first_s, waiting_s))
                 print(f"{name}, leader {how}, round {number + 1}: {first_s:.3f} s, {waiting_s:.3f} s", flush=True)
                 converged(playground)  # the restart must not compete with the next round
-            if options.peer:
-                swarm_s.append(fail_over_swarm(pause=options.pause))
+            for name, fail_over_peer in peers.items():
+                peers_s[name].append(fail_over_peer(pause=options.pause))
     for name, rounds in found.items():
         print(f"{name}, leader {how} to first write: {summary([first_s for first_s, _ in rounds])}")
         print(f"{name}, leader {how} to waiting writes: {summary([waiting_s for _, waiting_s in rounds])}")
-    if swarm_s:
-        print(f"Swarm, leader {how} to first write: {summary(swarm_s)}")
+    for name, theirs_s in peers_s.items():
+        print(f"{name}, leader {how} to first write: {summary(theirs_s)}")
         ours_s = [first_s for first_s, _ in next(iter(found.values()))]
-        comparison.report(f"Replace a {'frozen' if options.pause else 'killed'} leader", "Swarm", ours_s, swarm_s)
+        comparison.report(f"Replace a {'frozen' if options.pause else 'killed'} leader", name, ours_s, theirs_s)
 
 
 if __name__ == "__main__":

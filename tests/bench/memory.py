@@ -59,9 +59,9 @@ def by_part(playground: Playground) -> dict[str, list[int]]:
     return found
 
 
-def swarm_mib(peer: dockerd.Docker) -> float:
-    """Returns the PSS of the processes in the daemon's PID namespace, which excludes the containers'."""
-    namespace, total = Path(f"/proc/{peer.pid}/ns/pid").readlink(), 0
+def pid_namespace_mib(daemon_pid: int) -> float:
+    """Returns the PSS of the processes in a daemon's PID namespace, which excludes the containers'."""
+    namespace, total = Path(f"/proc/{daemon_pid}/ns/pid").readlink(), 0
     for pid in all_pids():
         with suppress(OSError):
             total += pss_bytes(pid) if Path(f"/proc/{pid}/ns/pid").readlink() == namespace else 0
@@ -118,11 +118,11 @@ def work_on_orch(playground: Playground, tasks: int) -> dict[str, float]:
 def work_on_swarm(peer: dockerd.Docker, tasks: int) -> dict[str, float]:
     """Does the work, and returns the MiB at each moment."""
     time.sleep(SETTLE_S)
-    fresh = swarm_mib(peer)
-    with sampling(lambda: swarm_mib(peer)) as samples:
+    fresh = pid_namespace_mib(peer.pid)
+    with sampling(lambda: pid_namespace_mib(peer.pid)) as samples:
         peer.deploy("memory", tasks)
         time.sleep(SETTLE_S)
-        loaded = swarm_mib(peer)
+        loaded = pid_namespace_mib(peer.pid)
         peer.remove("memory")
     return {FRESH: fresh, f"with {tasks} tasks": loaded, PEAK: max(loaded, *samples)}
 
@@ -143,7 +143,7 @@ def main() -> None:
         time.sleep(IDLE_TIMEOUT_S + SETTLE_S)  # until the fork server of image jobs has exited
         ours[SETTLED] = print_parts(playground, SETTLED)
         if options.peer:
-            theirs[SETTLED] = swarm_mib(peer)
+            theirs[SETTLED] = pid_namespace_mib(peer.pid)
             for moment, mib in ours.items():
                 comparison.report(f"Memory {moment}", "Swarm", [mib], [theirs[moment]], "MiB")
 

@@ -9,7 +9,8 @@ cd "$(dirname "$0")/../.."
 unset PYTHONDONTWRITEBYTECODE
 
 declare -A benchmarks=(
-  [deploy]='deploy_replicas.py --rounds 3 --peer'
+  [deploy]='deploy_replicas.py --rounds 10 --replicas 100 --peer'
+  [nomad]='versus_nomad.py'
   [deploy-engines]='deploy_replicas.py --engines --rounds 4 --replicas 100'
   [heal]='heal.py --rounds 9 --default-rounds 2 --peer'
   [failover]='failover.py --rounds 5 --peer'
@@ -58,6 +59,9 @@ done
 
 apt-get install -qq --no-install-recommends crun dnsmasq-base iperf3 iptables nghttp2-client podman runc skopeo >/dev/null
 tests/gateway/install-clients.sh --long
+if [ ! -e /var/cache/orch-tests/nomad ] && command -v micromamba >/dev/null; then
+  micromamba create --quiet --yes --prefix /var/cache/orch-tests/nomad --override-channels --channel conda-forge nomad
+fi
 PATH=$PWD/.venv/bin:$(tests/install-dockerd.sh):$PATH:/usr/sbin:/sbin
 export PYTHONPATH=tests
 commit=$(git rev-parse --short=8 HEAD)
