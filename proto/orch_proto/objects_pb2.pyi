@@ -2794,6 +2794,7 @@ class VolumeCopy(_message.Message):
     STANDBY_FIELD_NUMBER: _builtins.int
     IS_LEASED_FIELD_NUMBER: _builtins.int
     CONVERSION_FAILURE_FIELD_NUMBER: _builtins.int
+    IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -2811,6 +2812,10 @@ class VolumeCopy(_message.Message):
     """Its data is a btrfs subvolume in its node's pool."""
     is_leased: _builtins.bool
     """Its node lets its users answer only while the leader renews their lease."""
+    is_unconfirmed: _builtins.bool
+    """It is on record only because its node has listed it, and a compromised node can list any name. So that node gets
+    no password or data for it until a task starts there, or a person names the node.
+    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2852,10 +2857,11 @@ class VolumeCopy(_message.Message):
         standby: Global___VolumeStandby | None = ...,
         is_leased: _builtins.bool = ...,
         conversion_failure: _backups_pb2.LastingFailure | None = ...,
+        is_unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from orch_manager.api.volume_transfers.planning import Plan, check_default_target
 from orch_manager.backups import operations
 from orch_manager.backups.target import _set_pause
 from orch_manager.observability.metrics import ObjectCollector
@@ -14,7 +15,7 @@ from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import task_states
 from orch_manager.state.backups import settings_of
 from orch_manager.state.census import Census
-from orch_manager.state.volume_copies import record_restored
+from orch_manager.state.volume_copies import record_created, record_found, record_restored
 from orch_proto import defaults
 from orch_proto.backups_pb2 import (
     BackupCall,
@@ -25,6 +26,7 @@ from orch_proto.backups_pb2 import (
     SetBackupTargetRequest,
 )
 from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
@@ -56,6 +58,22 @@ async def test_a_target_that_one_node_cannot_use_changes_nothing(rig: Rig) -> No
     assert {node for node, call in rig.calls if key in str(call)} == {"node0"}
     with pytest.raises(FailedPrecondition, match="shop_data"):
         await rig.control.SetBackupTarget(SetBackupTargetRequest(), None)
+
+
+@with_target
+async def test_a_node_gets_no_password_for_a_volume_that_it_only_claims(rig: Rig) -> None:
+    """The password would open all later backups of that name. A person can confirm the copy."""
+    store, name = rig.cluster.store, "shop_data-2"
+    await rig.protect(database(volume="shop_data-{{.Task.Slot}}", on="node2"))
+    await store.update(lambda write: record_found(write, "node1", LocalVolume(name=name)), reason="test")
+    await asyncio.sleep(60)
+    assert not [call for node, call in rig.calls if node == "node1" and name in str(call)]
+    assert "orch volume create --node node1 shop_data-2" in rig.record(f"volumes/{name}").failure.advice
+    with pytest.raises(FailedPrecondition, match="--node"):
+        check_default_target(store, Plan("cannot restore", (name,), "node1", "node1", force=True))
+    await store.update(lambda write: record_created(write, name, "node1", holds_data=True), reason="test")
+    await rig.run(name)
+    assert rig.count(SAVE, f"volumes/{name}") == 1
 
 
 @with_target

@@ -57,7 +57,7 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
 
     Raises:
         FailedPrecondition: the volume has no policy or no data.
-        StepFailed: it has several current copies.
+        StepFailed: it has several current copies, or only its node's word for one.
     """
     policy = policy_of(reader, volume)
     copies = usable_copies(reader, volume)
@@ -70,9 +70,16 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
         nodes = ", ".join(sorted(node_name(reader, copy.node_id) for copy in copies))
         advice = f"keep one, and remove the others: orch volume rm --node NODE {volume}"
         raise StepFailed(what, f"it has separate copies on {nodes}", advice)
-    members = mounted_together(
-        reader, copies[0], lambda name: [] if policy_of(reader, name) is None else usable_copies(reader, name)
-    )
+    if copies[0].is_unconfirmed:
+        node = node_name(reader, copies[0].node_id)
+        advice = f"if that is its data, confirm it: orch volume create --node {node} {volume}"
+        raise StepFailed(what, f"its copy was found on {node}, and no task has started with it since", advice)
+
+    def candidates(name: str) -> list[VolumeCopy]:
+        found = [] if policy_of(reader, name) is None else usable_copies(reader, name)
+        return [] if any(copy.is_unconfirmed for copy in found) else found
+
+    members = mounted_together(reader, copies[0], candidates)
     policies = [each for copy in members if (each := policy_of(reader, copy.volume)) is not None]
     generations = dict(sorted((copy.volume, copy.generation) for copy in members))
     return Group(copies[0].node_id, owner_by_name(reader, Volume, volume), generations, policies)

@@ -263,7 +263,8 @@ class _Runner:
         if not isinstance(plan.suitable, OrchError):
             given_up = attempts.given_up(self._clock.unix_ms())
             # A node's word alone must not make it the standby, which gets all the data.
-            holders = [each for each in self._parts.cleaner.holders(volume) if copy_on(self._store, volume, each)]
+            copies = filter(None, (copy_on(self._store, volume, each) for each in self._parts.cleaner.holders(volume)))
+            holders = [copy.node_id for copy in copies if not copy.is_unconfirmed]
             target = schedule.choose_node(plan.suitable, plan.current, holders, given_up)
             if target in given_up:  # all have failed, so each gets another chance
                 attempts.failing_since_ms.clear()

@@ -239,6 +239,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
                 copy.is_shared = not is_replica(task)
                 copy.is_subvolume = volume in task.status.subvolumes
             copy.state = CURRENT
+            copy.is_unconfirmed = False
             if is_replica(task) and task.slot not in _slots(copy, task.service_name):
                 _add_replica(transaction, copy, task, edits)
     for copy in edits.values():
@@ -283,6 +284,8 @@ def record_created(
     state = known_state(copy)
     if state == UNUSED:
         copy.is_subvolume = is_subvolume
+    if holds_data:
+        copy.is_unconfirmed = False
     has_successor = state in REPLACED and has_usable_copy(transaction, volume)
     if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
@@ -298,6 +301,8 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     held = (other for other in copies_of(transaction, found.name) if other.HasField("hold"))
     if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
         return
+    if transaction.get(VolumeCopy, copy.id) is None:
+        copy.is_unconfirmed = True
     copy.is_subvolume = found.is_subvolume
     successors = _successors(transaction, found.name)
     if found.superseded_below:
@@ -450,6 +455,7 @@ def record_restored(
     if new.state != CURRENT:
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
+    new.is_unconfirmed = False
     new.generation = max(new.generation + 1, new.superseded_below)
     if is_subvolume is not None:
         new.is_subvolume = is_subvolume

@@ -267,7 +267,7 @@ def _existing(reader: StoreReader, team: str) -> set[str]:
     """Describes what has a new team's names. Volumes, images and shared networks need not have a record."""
     found = {describe_object(item) for item in top_level_objects(reader) if starts_with_team(name_of(item), team)}
     if team in cluster_of(reader).former_teams:
-        found.add(f"any events, images, build caches and anonymous volumes of an earlier team {team}")
+        found.add(f"any events, images, backups, build caches and anonymous volumes of an earlier team {team}")
     shared = (name for other in all_teams(reader).values() for name in other.networks)
     found.update(f"network {name}" for name in shared if starts_with_team(name, team))
     volumes = {item.volume for item in reader.all(VolumeCopy)}
