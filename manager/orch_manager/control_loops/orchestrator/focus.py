@@ -22,7 +22,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from orch_manager.control_loops.orchestrator import rolling_update, stable_version
+from orch_manager.control_loops.orchestrator import rolling_update, stable_version, update_progress
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
@@ -314,7 +314,7 @@ def _group_in_job(slot: Slot, tasks: Sequence[Task], run: JobSlot | None, contex
 
 def _is_in_delay(task: Task, context: ServiceContext) -> bool:
     """Returns whether the update's ``delay`` after a task has yet to end."""
-    return context.now_ms < rolling_update.up_since_ms(task) + effective_config(context.service).delay_ms
+    return context.now_ms < update_progress.up_since_ms(task) + effective_config(context.service).delay_ms
 
 
 def _is_eligible_node(slot: Slot, context: ServiceContext) -> bool:

@@ -3,7 +3,7 @@
 An update replaces a few slots at a time, and must stop before a bad version has spread. The leader may change at any
 point, so nothing is remembered. Each call of `decide` works from the tasks and the update status alone:
 
-1. It measures the progress: each slot is outdated, in flight or settled, and may have failed.
+1. `update_progress` measures the progress: each slot is outdated, in flight or settled, and may have failed.
 2. If too many have failed, or all have settled, it returns the new status.
 3. Otherwise it begins with as many outdated slots as ``parallelism`` allows beside those in flight. The module `slots`
    completes each replacement.
@@ -15,8 +15,7 @@ that is not running has failed. `slot_table` explains the terms.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
-from itertools import filterfalse
+from dataclasses import dataclass
 
 from orch_manager.control_loops.orchestrator import handover, stable_version
 from orch_manager.control_loops.orchestrator.decisions import (
@@ -30,13 +29,19 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.control_loops.orchestrator.slots import without_stable_tasks
+from orch_manager.control_loops.orchestrator.update_progress import (
+    UpdateProgress,
+    count_unplaced_before,
+    measure,
+    waits_until,
+)
 from orch_manager.releases.http_errors import baseline_due_ms
 from orch_manager.releases.revision_choice import shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
-from orch_model.services.canary import awaits_promotion, has_canary, next_steps
+from orch_model.services.canary import has_canary, next_steps
 from orch_model.services.constraints import constraints_of, first_violated, unmet_reason
-from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import (
     PAUSED,
     ROLLING,
@@ -46,10 +51,10 @@ from orch_model.services.releases import (
 )
 from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.vacancies import is_unplaced
-from orch_model.services.verdict import is_judged_by_requests, is_periodic
+from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
+from orch_proto.types_pb2 import CanaryStage, FailureAction, UpdateConfig, UpdateOrder, UpdateState
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,26 +70,6 @@ class SetUpdateState:
     failure: str = ""
 
 
-@dataclass(slots=True)
-class _Progress:
-    """The slots of an update, grouped by progress."""
-
-    #: No running slot settles before this time.
-    first_batch_end_ms: int
-    #: Slots that wait for their turn.
-    outdated: list[Slot] = field(default_factory=list)
-    #: Slots that count against ``parallelism``: their new task is starting, or the wait after it has not ended.
-    in_flight: list[Slot] = field(default_factory=list)
-    #: Slots that the update is done with.
-    settled: list[Slot] = field(default_factory=list)
-    #: Slots that count against ``max_failure_ratio``. They may be in flight or settled too.
-    failed: list[Slot] = field(default_factory=list)
-    #: Unreachable nodes that still have an old task of a global service.
-    away: list[Slot] = field(default_factory=list)
-    #: When the last slot came up, 0 before the first.
-    last_up_ms: int = 0
-
-
 def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     """Returns the next actions of an update. A status change must be written before any further action."""
     slots = Slots(without_stable_tasks(context))
@@ -94,7 +79,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     if status.state not in ROLLING and _has_nothing_to_update(slots):
         return decisions, None
     config = effective_config(context.service)
-    progress = _measure(slots, config, decisions)
+    progress = measure(slots, config, decisions)
 
     if status.state in PAUSED:
         return Decisions(), None
@@ -103,200 +88,17 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
         if change is not None:
             return Decisions(), change
         # Replicas that had no node before must not block the update. Their number is stored before they are replaced.
-        unplaced = _unplaced_before(slots, progress.outdated)
+        unplaced = count_unplaced_before(slots, progress.outdated)
         if unplaced > status.unplaced_before:
             return Decisions(), SetUpdateState(status.state, status.message, unplaced_before=unplaced)
 
     _adopt_placement(slots, decisions)
-    if _waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
+    if waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
         return decisions, None  # a new leader first needs answers of the stable tasks to compare with
     _stop_blocking_tasks(slots, config, decisions)
     for slot in _next_batch(slots, config, progress):
         _change_slot(slots, slot, config, decisions)
     return decisions, None
-
-
-# ---- measuring the progress ----------------------------------------------------------------------------
-
-
-def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:
-    """Returns whether a new task failed during this update: as a canary, or within the monitoring period or delay."""
-    started_ms = service.update_status.started_at_unix_ms
-    has_crashed = task_states.has_failed(task) and not restart.was_lost(task)
-    if not has_crashed or task.status.timestamp_unix_ms < started_ms:
-        return False
-    if has_canary(service):
-        return True
-    up_ms = task.running_since_unix_ms
-    if not up_ms and task.status.health.state == HealthState.HEALTH_STATE_NONE:
-        # Without a health check, a task can exit before its RUNNING status is ever reported.
-        up_ms = task.status.container.started_at_unix_ms
-    if not up_ms:
-        return True  # it never came up
-    return task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
-
-
-def up_since_ms(task: Task) -> int:
-    """Returns the time from which the delay after a running task counts."""
-    return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
-
-
-def _first_batch_end_ms(slots: Slots) -> int:
-    """Returns until when no further batch begins, so that an early crash leaves the other replicas running."""
-    context = slots.context
-    if context.resting_done or has_canary(context.service):
-        return 0
-    return slots.first_batch(filterfalse(slots.is_outdated, context.tasks)).end_ms()
-
-
-def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
-    """Counts the outdated and added slots without a node, although a task with the same needs runs elsewhere."""
-    if not any(map(is_unplaced, slots.context.tasks)):
-        return 0
-    met = {_needs(task) for task in slots.context.tasks if task_states.is_serving(task)}
-
-    def lacks_only_room(task: Task) -> bool:
-        return is_unplaced(task) and _needs(task) in met
-
-    added = (slot for slot in slots.live if not any(task.node_id for task in slots.all[slot]))
-    return sum(all(map(lacks_only_room, slots.live[slot])) for slot in {*outdated, *added})
-
-
-def _needs(task: Task) -> tuple[bytes, bytes]:
-    """Returns what a task asks of its node, as a key."""
-    return task.spec.placement.SerializeToString(), task.spec.resources.reservations.SerializeToString()
-
-
-def _left_without_node(slots: Slots) -> set[Slot]:
-    """Returns the slots that the update does not wait for.
-
-    They need not be those that had no node before, because a waiting task takes the first node that becomes free.
-    """
-    service = slots.context.service
-    if has_canary(service) or not service.update_status.unplaced_before:
-        return set()
-    unplaced = (
-        slot
-        for slot, live in slots.live.items()
-        if all(is_unplaced(task) and not slots.is_outdated(task) for task in live)
-    )
-    oldest_first = sorted(unplaced, key=lambda slot: (slots.live[slot][0].meta.created_at_unix_ms, slot))
-    return set(oldest_first[: service.update_status.unplaced_before])
-
-
-def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
-    """Returns the time at which the update moves past a failed slot, which is `delay` after its first failure."""
-    first = min(failures, key=lambda task: task.status.timestamp_unix_ms)
-    end_ms = first.status.timestamp_unix_ms + config.delay_ms
-    if not first.restart_count:
-        return end_ms
-    # A crash loop has pushed the first failure out of the history, so every restart would postpone `end_ms`.
-    # The limit is one delay for each slot that the update has begun.
-    started = slots.context.resting_done + sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
-    return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
-
-
-def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
-    """Returns the time from which a slot's progress deadline counts, given its tasks of the new version."""
-    started_ms = context.service.update_status.started_at_unix_ms
-    created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
-    if awaits_promotion(context.service):
-        return max(started_ms, *created_ms)  # a canary may be replaced days later, when its node fails
-    has_node = not any(is_unplaced(task) and task_states.should_run(task) for task in new)
-    if context.service.update_status.unplaced_before and has_node:
-        # The slot may have been passed over for a long time before a node became free.
-        return max(started_ms, *(task.meta.updated_at_unix_ms or context.now_ms for task in new))
-    # After a rollback, the slot's history holds tasks of this version from before the update.
-    return min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
-
-
-def _measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> _Progress:
-    progress = _Progress(_first_batch_end_ms(slots))
-    without_node = _left_without_node(slots)
-    for slot in sorted(slots.all):
-        if slot in without_node:
-            progress.settled.append(slot)
-        else:
-            _measure_slot(slots, slot, config, progress, decisions)
-    return progress
-
-
-def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> None:
-    """Adds a slot to its groups in `progress`, and sets a timer for when that may change."""
-    context = slots.context
-    live = slots.live.get(slot, [])
-    current = [task for task in live if not slots.is_outdated(task)]
-    running = [task for task in current if task.status.state == task.desired_state == task_states.RUNNING]
-    attempts = _attempts(slots, slot)
-    has_run_once = bool(live) and all(task in current and is_periodic(task, attempts) for task in live)
-    is_starting = bool(current) and not running and not has_run_once
-
-    is_overdue = False
-    if attempts and is_starting:
-        since_ms = max(_first_attempt_ms(context, attempts), context.leader_since_ms)
-        is_overdue = not _waits_until(since_ms + progress_deadline_ms(config), context, decisions)
-    # The failure of a sharer fails the slot of its pod.
-    members = [*attempts, *context.sharer_tasks.get(slot, ())] if attempts else []
-    failures = [task for task in members if _failed_in_update(task, config, context.service)]
-    has_failed = is_overdue or bool(failures)
-
-    # A global service's node that accepts no new task is skipped. Only an unreachable one is waited for.
-    if has_failed and slots.accepts_new_task(slot):
-        progress.failed.append(slot)
-        if failures and _waits_until(_delay_end_ms(slots, config, failures), context, decisions):
-            progress.in_flight.append(slot)
-        elif live or slots.is_exhausted(slot):
-            progress.settled.append(slot)
-    elif running:
-        _measure_running(context, running, config, progress, decisions)
-    elif has_run_once:
-        progress.settled.append(slot)  # its next run may be hours away
-    elif current and slots.accepts_new_task(slot):
-        progress.in_flight.append(slot)
-    elif live and slots.accepts_new_task(slot):
-        progress.outdated.append(slot)
-    elif live and not task_states.node_is_up(context.nodes.get(live[0].node_id)):
-        progress.away.append(slot)
-    elif slots.is_exhausted(slot):
-        progress.settled.append(slot)  # the new task has completed or will not be restarted
-
-
-def _attempts(slots: Slots, slot: Slot) -> list[Task]:
-    """Returns a slot's tasks of the latest revision, including finished ones, unless it is the stable revision's."""
-    if slots.is_stable(slot):
-        return []
-    return [task for task in slots.all[slot] if belongs_to(task, slots.context.service)]
-
-
-def _measure_running(
-    context: ServiceContext, running: list[Task], config: UpdateConfig, progress: _Progress, decisions: Decisions
-) -> None:
-    """Files a slot in which a task of the right version runs."""
-    slot = slot_of(running[0])
-    started_ms = context.service.update_status.started_at_unix_ms
-    if any(map(task_states.awaits_limits, running)):
-        due_ms = max(started_ms, context.leader_since_ms) + progress_deadline_ms(config)
-        is_in_flight = _waits_until(due_ms, context, decisions)
-        if not is_in_flight:
-            progress.failed.append(slot)
-    else:
-        up_ms = max(map(up_since_ms, running))
-        progress.last_up_ms = max(progress.last_up_ms, up_ms)
-        is_new = any(task.meta.created_at_unix_ms >= started_ms for task in running)
-        delay_end_ms = up_ms + config.delay_ms if is_new else 0  # no delay follows a task that the update has kept
-        end_ms = max(delay_end_ms, progress.first_batch_end_ms)
-        is_in_flight = _waits_until(end_ms, context, decisions)
-    if is_in_flight:
-        progress.in_flight.append(slot)
-    else:
-        progress.settled.append(slot)
-
-
-def _waits_until(at_ms: int, context: ServiceContext, decisions: Decisions) -> bool:
-    """Returns whether a time is still to come, and sets a timer for it if so."""
-    if context.now_ms < at_ms:
-        decisions.wake_at(at_ms)
-    return context.now_ms < at_ms
 
 
 # ---- beginning the next batch --------------------------------------------------------------------------
@@ -312,7 +114,7 @@ def _adopt_placement(slots: Slots, decisions: Decisions) -> None:
                 decisions.actions.append(SetPlacement(task))
 
 
-def _next_batch(slots: Slots, config: UpdateConfig, progress: _Progress) -> list[Slot]:
+def _next_batch(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> list[Slot]:
     outdated = progress.outdated
     in_flight = progress.in_flight
     for_candidate = [slot for slot in outdated if not slots.is_stable(slot)]
@@ -462,7 +264,7 @@ def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, 
 
 
 def _final_status(
-    slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions
+    slots: Slots, config: UpdateConfig, progress: UpdateProgress, decisions: Decisions
 ) -> SetUpdateState | None:
     """Returns the new status if the update has completed or failed, or None while it is in progress."""
     context = slots.context
@@ -480,7 +282,7 @@ def _final_status(
     # The update also lasts until the old programs have exited, but one that cannot be killed must not prolong it.
     stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))
     end_ms = since_ms + max([monitor_ms(config), *map(restart.stop_wait_ms, stopping)])
-    if _waits_until(end_ms, context, decisions):
+    if waits_until(end_ms, context, decisions):
         return None
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if requests := request_failure(context.service):
@@ -496,7 +298,7 @@ def _final_status(
 
 
 def _failure_status(
-    slots: Slots, config: UpdateConfig, progress: _Progress, *, rolling_back: bool
+    slots: Slots, config: UpdateConfig, progress: UpdateProgress, *, rolling_back: bool
 ) -> SetUpdateState | None:
     """Returns what the failure action makes of a rollout that has failed. None if it goes on."""
     if _would_end_service(slots, config, progress):
@@ -511,7 +313,7 @@ def _unmet_constraints(slots: Slots) -> str:
     return unmet_reason(constraints_of(slots.spec.task), slots.context.nodes.values())
 
 
-def _would_end_service(slots: Slots, config: UpdateConfig, progress: _Progress) -> bool:
+def _would_end_service(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> bool:
     """Returns whether the rollout is about to stop all stable tasks for a candidate that no node can run."""
     service = slots.service
     wanted = constraints_of(service.spec.task)
@@ -534,7 +336,7 @@ def _update_size(slots: Slots) -> int:
     return slots.desired_count if slots.candidate_slots is None else len(slots.candidate_slots)
 
 
-def _canary_status(slots: Slots, progress: _Progress) -> SetUpdateState | None:
+def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | None:
     """Records at once that the canaries run. Docker's client would soon take them for a finished update."""
     service = slots.context.service
     new = (task for task in slots.context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
@@ -555,7 +357,7 @@ def _stop_first_note(slots: Slots) -> str:
     return ""
 
 
-def _failure(slots: Slots, config: UpdateConfig, progress: _Progress) -> str:
+def _failure(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> str:
     """Returns why the update has failed, or an empty string."""
     service = slots.context.service
     if fails_requests(service):
