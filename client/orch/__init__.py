@@ -14,7 +14,7 @@ from orch._connection.principal import Principal
 from orch._connection.targets import default_host, find_target
 from orch._containers.container import Container, ContainerNotStartedError
 from orch._containers.handle import Containers, container_spec
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
 from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress

@@ -11,9 +11,9 @@ from typing import Final, Literal
 
 from orch._connection.notices import Notice
 from orch._connection.reconnect import retrying
-from orch._convergence.evaluation import ServiceConvergence
 from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
 from orch._convergence.pods import pod_members
+from orch._convergence.progress import ServiceConvergence
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._local_logins import local_logins

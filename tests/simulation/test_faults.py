@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from orch._convergence.evaluation import ServiceConvergence, evaluate_service
+from orch._convergence.evaluation import evaluate_service
+from orch._convergence.progress import ServiceConvergence
 from orch_manager.control_loops.allocator.loop import Allocator
 from orch_manager.control_loops.cleanup import reaper, removal
 from orch_manager.control_loops.orchestrator import slots

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from orch._convergence.evaluation import ServiceConvergence, evaluate_service
+from orch._convergence.evaluation import evaluate_service
+from orch._convergence.progress import ServiceConvergence
 from orch_manager.api.stacks.rollback import diff
 from orch_manager.state import task_states
 from orch_model.events import describe_event

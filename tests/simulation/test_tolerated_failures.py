@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from orch._convergence.evaluation import ServiceConvergence, evaluate_service
+from orch._convergence.evaluation import evaluate_service
+from orch._convergence.progress import ServiceConvergence
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from simulation.shop_rig import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop

@@ -9,7 +9,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
-from orch._convergence.evaluation import ServiceConvergence, without_tasks
+from orch._convergence.progress import ServiceConvergence, without_tasks
 from orch._convergence.wait import Outcome, Progress
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, AtomicRelease, ReleaseFailure, Stack
 from orch_rpc.errors import Unavailable

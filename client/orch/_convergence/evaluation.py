@@ -9,11 +9,11 @@ Counting tasks shows how far a service has come, but not whether a release has w
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
+from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress, without_tasks
 from orch_model.enums import enum_word
 from orch_model.ingress.entrances import numbered_ports, port_name, served_ports
 from orch_model.job_runs import describe_schedule
@@ -36,13 +36,12 @@ from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
 from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
-from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE, Node, Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
     TASK_STATE_RUNNING,
     TASK_STATE_STARTING,
-    DependencyCondition,
     Endpoint,
     HealthState,
     TaskState,
@@ -53,125 +52,12 @@ NONE_DOWN: Final[Mapping[str, Node]] = {}
 _NO_ELIGIBLE_NODE = "no active node meets its constraints"
 
 
-class ServiceConvergence(enum.Enum):
-    """The state of one service during a deploy."""
-
-    #: The desired tasks run and have stayed up, or a job has completed.
-    CONVERGED = "converged"
-    #: Tasks are starting, stopping or being monitored.
-    WORKING = "working"
-    #: It is waiting for a dependency.
-    WAITING = "waiting"
-    #: Its canaries run, or it depends on a service whose canaries do. A user must promote them or roll back.
-    AWAITS_PROMOTION = "awaits promotion"
-    #: A dependency cannot make progress.
-    BLOCKED = "held up"
-    #: No node can run the missing tasks.
-    UNPLACED = "unplaced"
-    #: The missing tasks are on nodes that are down, and have not been replaced.
-    UNREACHABLE = "unreachable"
-    #: It is returning to its previous spec.
-    ROLLING_BACK = "rolling back"
-    #: Its update or rollback was paused after a failure.
-    PAUSED = "paused"
-    #: It runs with its previous spec again.
-    ROLLED_BACK = "rolled back"
-    #: The missing tasks keep crashing or will not be restarted, or the service is faulted.
-    FAILED = "failed"
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceProgress:
-    """The progress of one service."""
-
-    #: The full service name.
-    name: str
-    #: The desired number of tasks.
-    desired: int
-    #: The number of running tasks on reachable nodes, including those of older versions and those that are stopping.
-    running: int
-    #: The number of consecutive failures that preceded the current tasks.
-    restarts: int
-    #: The state of the service.
-    verdict: ServiceConvergence
-    #: Why the service has not converged; empty if there is nothing to report.
-    reason: str = ""
-    #: The ID of the failed task that the reason refers to, if any.
-    failing_task: str = ""
-    #: The published ports and virtual IP addresses.
-    endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
-    #: The number of completed tasks in a job's current run; None for other services.
-    completed: int | None = None
-    #: Whether a task that may run only once was still running when the monitor period ended.
-    unfinished: bool = False
-    #: How many of the running tasks have an older spec and have not been told to stop.
-    outdated: int = 0
-    #: How many of the running tasks have been told to stop.
-    stopping: int = 0
-    #: The number of tasks that crashed during the wait.
-    crashes: int = 0
-    #: Describes the last of these crashes.
-    last_crash: str = ""
-    #: The ID of the task that crashed last.
-    crashed_task: str = ""
-    #: Whether the service is scaled to zero until its next request.
-    is_idle: bool = False
-    #: The number of running canaries, or None unless its update is held at them.
-    canaries: int | None = None
-    #: Whether it is a job with a schedule. Its runs are not counted or awaited.
-    is_scheduled: bool = False
-    #: Whether a rollback has restored it as completed, without running it again.
-    is_skipped: bool = False
-    #: Whether `Stacks.stop` holds it at zero tasks. Its changes have not been tried.
-    is_stopped: bool = False
-
-    @property
-    def up_to_date(self) -> int:
-        """The number of running tasks that have the current spec and stay."""
-        return self.running - self.outdated - self.stopping
-
-    @property
-    def achieved(self) -> int:
-        """The number of tasks that count towards `desired`: completed tasks for a job, otherwise `up_to_date`."""
-        return self.up_to_date if self.completed is None else self.completed
-
-    @property
-    def state(self) -> str:
-        """The state as shown to the user."""
-        if self.verdict is not ServiceConvergence.CONVERGED:
-            return str(self.verdict.value)
-        if self.unfinished:
-            return "still running"
-        if self.is_scheduled or self.is_stopped:
-            return self.reason
-        if self.is_skipped:
-            return "completed earlier"
-        if self.is_idle:
-            return "idle"
-        return "completed" if self.completed else self.verdict.value
-
-
 _BY_UPDATE: Final = {
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
     UpdateState.UPDATE_STATE_PAUSED: ServiceConvergence.PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: ServiceConvergence.PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_STARTED: ServiceConvergence.ROLLING_BACK,
 }
-
-
-STALLED: Final = {
-    ServiceConvergence.FAILED,
-    ServiceConvergence.BLOCKED,
-    ServiceConvergence.PAUSED,
-    ServiceConvergence.ROLLED_BACK,
-    ServiceConvergence.UNPLACED,
-    ServiceConvergence.UNREACHABLE,
-}
-
-
-def without_tasks(name: str, verdict: ServiceConvergence, reason: str = "") -> ServiceProgress:
-    """Returns the progress of a service whose tasks are not counted."""
-    return ServiceProgress(name, desired=0, running=0, restarts=0, verdict=verdict, reason=reason)
 
 
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
@@ -507,59 +393,3 @@ def evaluate_services(
     desired = [service for service in services if not service.pending_delete]
     ordered = sorted(desired, key=lambda service: service.spec.annotations.name)
     return {each.spec.annotations.name: evaluate_service(each, tasks.get(each.id, ()), down) for each in ordered}
-
-
-def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
-    """Returns the progress in ``own``, adjusted for services that must complete and for blocked dependants."""
-    found = dict(own)
-    by_name = {service.spec.annotations.name: service for service in services if not service.pending_delete}
-    _await_completions(by_name, found)
-    waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
-    for name, progress in found.items():
-        # The canary may belong to a service that this wait does not follow.
-        wait = by_name.get(name, Service()).wait
-        is_behind_canary = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
-        has_ready_canaries = progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED
-        if is_behind_canary or has_ready_canaries:
-            found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
-        elif name in waiting and wait.reason == WAIT_REASON_STOPPED_SERVICE and _is_held(by_name.get(wait.service)):
-            found[name] = replace(progress, verdict=ServiceConvergence.BLOCKED)
-
-    def pass_on(verdict: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
-        while held := {name for name in waiting if applies(by_name[name], found)}:
-            for name in held:
-                found[name] = replace(found[name], verdict=verdict)
-            waiting.difference_update(held)  # the next pass finds the services that depend on these
-
-    pass_on(ServiceConvergence.BLOCKED, _has_stalled_dependency)
-    pass_on(ServiceConvergence.AWAITS_PROMOTION, _requires_unpromoted_service)
-    return list(found.values())
-
-
-def _is_held(dependency: Service | None) -> bool:
-    """Returns False if a dependency is known to have been started, which its dependents learn a moment later."""
-    return dependency is None or is_stopped(dependency)
-
-
-def _await_completions(services: Mapping[str, Service], found: dict[str, ServiceProgress]) -> None:
-    """Keeps a running service from counting as converged while another one needs it to complete."""
-    for service in services.values():
-        for dependency in service.spec.depends_on:
-            name = dependency.service
-            must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
-            if name not in found or not must_complete:
-                continue
-            if services[name].spec.task.restart.condition not in MAY_COMPLETE:
-                continue  # A service that always restarts never completes.
-            if found[name].verdict is ServiceConvergence.CONVERGED and found[name].running:
-                reason = "other services are waiting for it to complete"
-                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
-
-
-def _has_stalled_dependency(service: Service, found: Mapping[str, ServiceProgress]) -> bool:
-    return any(found[each.service].verdict in STALLED for each in service.spec.depends_on if each.service in found)
-
-
-def _requires_unpromoted_service(service: Service, found: Mapping[str, ServiceProgress]) -> bool:
-    required = (found[each.service] for each in service.spec.depends_on if each.required and each.service in found)
-    return any(progress.verdict is ServiceConvergence.AWAITS_PROMOTION for progress in required)

@@ -11,14 +11,8 @@ import copy
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from orch._convergence.evaluation import (
-    ServiceConvergence,
-    ServiceProgress,
-    evaluate_removal,
-    short_name,
-    waiting_to_stop,
-    without_tasks,
-)
+from orch._convergence.evaluation import evaluate_removal, short_name, waiting_to_stop
+from orch._convergence.progress import ServiceConvergence, ServiceProgress, without_tasks
 from orch._convergence.verdicts import VerdictReader
 from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary

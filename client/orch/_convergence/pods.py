@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress, apply_dependencies
+from orch._convergence.dependencies import apply_dependencies
+from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress
 from orch_model.services.pods import is_pod_release, partners_of
 from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch._connection.connection import Connection
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.watch import StackState
 from orch._node_calls import ask_nodes
 from orch_model.images.image_mounts import all_images

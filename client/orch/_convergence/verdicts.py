@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from orch._convergence.evaluation import NONE_DOWN, ServiceConvergence, ServiceProgress, evaluate_services, short_name
+from orch._convergence.evaluation import NONE_DOWN, evaluate_services, short_name
 from orch._convergence.pods import apply_pods
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost

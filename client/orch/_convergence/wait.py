@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch._connection.connection import Connection
-from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress, one_or_count
+from orch._convergence.evaluation import one_or_count
 from orch._convergence.goals import Goal
+from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import PullTracker, TaskTransfer
 from orch._convergence.watch import StackState, follow, read_current
 from orch_model.services.task_counts import is_stopping

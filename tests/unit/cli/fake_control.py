@@ -16,7 +16,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from orch._convergence.evaluation import ServiceProgress
+from orch._convergence.progress import ServiceProgress
 from orch._convergence.wait import outcome_of
 from orch_cli import main
 from orch_cli.dispatch import Invocation, dispatch

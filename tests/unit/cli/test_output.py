@@ -11,7 +11,7 @@ import pytest
 
 from cluster.playground_driver import wait_for
 from orch import BuildEvent, BuildEventKind
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
 from orch_cli.options.values import parse_variables
 from orch_cli.output.builds import BriefBuildLog

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
 from orch_cli.output.convergence import make_progress
 from orch_cli.output.transfers import TransferDisplay

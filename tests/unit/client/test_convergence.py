@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress, evaluate_service, evaluate_services
+from orch._convergence.evaluation import evaluate_service, evaluate_services
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.wait import is_stuck
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, RestartCondition, TaskState, UpdateState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch._convergence.evaluation import ServiceConvergence
+from orch._convergence.progress import ServiceConvergence
 from orch._convergence.verdicts import VerdictReader
 from orch_manager.state import task_states
 from orch_model.services.verdict import Evidence, judge

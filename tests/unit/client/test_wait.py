@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.verdicts import VerdictReader
 from orch._convergence.wait import is_stuck
 from orch_manager.releases.service_outcomes import record_verdict
