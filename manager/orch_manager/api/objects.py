@@ -1,78 +1,59 @@
-"""Creates, updates and removes individual objects."""
+"""Creates, updates and removes individual objects.
+
+Each request is checked, written in one transaction and logged. `service_preparation` asks the nodes about a service
+before that transaction, and `object_writes` has the rules that apply inside it.
+"""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from orch_manager.admission.allowance import Allowance
 from orch_manager.admission.guards import declare_guards
-from orch_manager.admission.neighbours import check_team_subnets
-from orch_manager.admission.network_drivers import check_data_path_port
-from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.privileges import audit_grants, describe_grants
-from orch_manager.admission.proxies import admit_proxies
-from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
-from orch_manager.admission.routes import RequestContext
-from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
-from orch_manager.admission.standalone import is_starting, model_of
+from orch_manager.admission.standalone import is_starting
 from orch_manager.admission.volume_policies import (
     check_policies,
-    drop_policy_labels,
     policy_labels,
     write_policy_labels,
 )
 from orch_manager.api.logins import check_logins
 from orch_manager.api.node_data import apply_availability, check_node_removal, lost_volumes
-from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, check_still_down, keep_for_rejoin, removal_problem
+from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, removal_problem
 from orch_manager.api.object_checks import (
-    check_name_is_free,
     check_spec,
     check_version,
     has_same_settings,
 )
-from orch_manager.api.references import check_not_removed, removal_obstacle, users_of
+from orch_manager.api.object_writes import admit_new, replace_spec, write_removal
 from orch_manager.api.service_changes import restart_or_rollback_spec, with_requested_run, write_scales, write_spec
-from orch_manager.api.stacks import pruning
+from orch_manager.api.service_preparation import prepare_service
 from orch_manager.api.stacks.history import RequestOrigin
-from orch_manager.api.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
+from orch_manager.api.stacks.images import check_restorable
 from orch_manager.api.stacks.membership import StackMembership, current_author
-from orch_manager.api.stacks.platform_lookup import PlatformLookup
-from orch_manager.api.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.api.stacks.snapshots import declaration
-from orch_manager.api.stacks.specs import without_labels, without_tunables
 from orch_manager.api.stacks.write_plans import plan_write
 from orch_manager.api.threads import in_thread
-from orch_manager.authorization.image_scope import drop_chosen_pins
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import rechecked
-from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pauses import with_update_paused, with_update_running
-from orch_manager.releases.pod_versions import Member, join_pod, rollbacks_of_mates
+from orch_manager.releases.pod_versions import Member, rollbacks_of_mates
 from orch_manager.releases.pods import steered_service
 from orch_manager.releases.promotion import with_requested_promotion
-from orch_manager.state.containers import remove_container
-from orch_manager.state.image_platforms import set_platforms, with_platforms_of
-from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
-from orch_manager.state.objects import copy_spec
-from orch_manager.state.owners import owner_of, owner_of_new, stack_label
+from orch_manager.state.image_platforms import with_platforms_of
+from orch_manager.state.logins import write_logins
 from orch_manager.state.pods import pod_services
-from orch_manager.state.queries import kind_of, label_of, name_of, should_be_manager
+from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.images.image_mounts import all_images
 from orch_model.services.modes import is_standalone
 from orch_model.services.update_verbs import UpdateVerb
 from orch_proto.control_pb2 import (
@@ -85,9 +66,8 @@ from orch_proto.control_pb2 import (
     UpdateRequest,
 )
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
-from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Volume
+from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
 
 _log = loggers.get("control")
@@ -166,12 +146,16 @@ class ObjectApi:
         _check_logins(request.logins, _KINDS[label], what)
         warnings: list[str] = []
         if label == "service":
-            spec, warnings = await self._prepare_service(spec, None, request.logins, what)
+            spec, warnings = await prepare_service(
+                self._store, self._calls, spec, None, request.logins, what=what, clock=self._clock
+            )
         object_id = self._ids.new()
         origin = RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
-            item = self._admit_new(transaction, label, spec, object_id, what)
+            item = admit_new(
+                transaction, _KINDS[label], spec, object_id, what, membership=self._membership, clock=self._clock
+            )
             found = data_warnings(transaction, [item])
             if isinstance(item, Service):
                 found += declare_guards(transaction, [item], [name_of(item)], what)
@@ -189,38 +173,6 @@ class ObjectApi:
         self._audit_grants(written, None)
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
         return self._stored_version(written), warnings + found
-
-    def _admit_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
-        kind: Any = _KINDS[label]
-        item: StoreObject
-        team = owner_of_new(transaction, kind, spec)
-        # An object that only waits for its last user to stop gives up its name.
-        for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
-            transaction.update(pruning.renamed(removed))
-        if label != "service":
-            Allowance(transaction, team).check([spec], what)
-        if label == "network":
-            try:
-                SubnetPlan(transaction).take(spec)
-            except AllocationError as error:
-                raise FailedPrecondition(what, str(error), error.advice) from error
-            check_team_subnets(transaction, team, spec, what)
-        if label == "service":
-            check_name_is_free(transaction, spec, what)
-            check_not_removed(transaction, spec, Service(), what)
-            admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms(), team))
-            item = Service(id=object_id, team=team, spec=spec, spec_version=1, revision=1)
-            join_pod(transaction, item)
-            start_waiting(item, self._clock.unix_ms())
-        elif label == "config":
-            item = kind(id=object_id, team=team, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
-        else:
-            item = kind(id=object_id, team=team, spec=spec)
-        self._membership.assign(transaction, item, what)
-        check_quotas(transaction, [item], what)
-        if isinstance(item, Volume):
-            check_policies(transaction, [item], what)
-        return item
 
     def _write_policies(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> list[str]:
         warnings = write_policy_labels(transaction, policy_labels(requested.service), self._ids, what)
@@ -241,63 +193,6 @@ class ObjectApi:
         # The object has already been removed. An error would wrongly suggest that the write failed.
         written.meta.version_index = 0
         return written
-
-    async def _prepare_service(
-        self, desired: ServiceSpec, current: Service | None, logins: Sequence[RegistryLogin], what: str
-    ) -> tuple[ServiceSpec, list[str]]:
-        """Returns the completed spec with its images pinned, and any warnings."""
-
-        def check() -> tuple[ServiceSpec, list[str]]:
-            spec = completed_spec(self._store, desired, current, self._find_stored)
-            drop_policy_labels(spec)
-            set_platforms(spec.task, ())  # the client may have changed the pin
-            if current is None:
-                check_name_is_free(self._store, spec, what)
-            model = model_of(self._store, spec, current)
-            team = current.team if current else owner_of_new(self._store, Service, spec)
-            if team:
-                drop_chosen_pins(spec.task.container, (model or Service()).spec.task.container)
-            write = ServiceWrite(copy_spec(respelled(spec, current)), current)
-            return spec, admit_services(self._store, [write], what, RequestContext(self._clock.unix_ms(), team))
-
-        def login(image: str) -> RegistryLogin | None:
-            return credentials_for(self._store, image, owner_id=self._login_owner_id(spec, current), pending=logins)
-
-        # Fail early on errors that do not depend on images.
-        spec, warnings = await in_thread(self._store, check)
-        # If the service already runs this tag from a registry, sending it without a pin requests the newest image.
-        pulled = {image: pin for image, pin in pins_of((current or Service()).spec.task).items() if "@" in pin.digest}
-        policies = {}
-        for source in all_images(spec.task.container):
-            default = "always" if source.image in pulled else ""
-            policies[source.image] = source.pull_policy or default
-        facts = await resolve_images(
-            self._calls,
-            policies,
-            what=what,
-            existing=pins_of(spec.task),
-            running=pulled,
-            credentials_for=login,
-        )
-        facts.pins = await PlatformLookup(self._store, self._calls, [spec], login).completed(facts.pins)
-        apply_pins(facts.pins, spec.task)
-        await read_exposed_ports(self._calls, [spec], facts, what, login)
-        set_route_ports(spec, current, facts.pins, what)
-        await check_proxy_ports(self._store, self._calls, [spec], what)
-        warnings += await check_host_ports(self._calls, ports_to_try(self._store, [spec]), what)
-        return spec, facts.warnings + warnings
-
-    def _login_owner_id(self, spec: ServiceSpec, current: Service | None) -> str:
-        """Returns whose stored logins apply to a service that is about to be written."""
-        if stacks := self._store.find(Stack, name=stack_label(spec)):
-            return CLUSTER if stacks[0].pending_delete else stacks[0].id
-        if current is None:
-            return CLUSTER
-        return current.stack_id or current.id
-
-    def _find_stored(self, kind: Any, object_id: str, name: str) -> tuple[str, str]:
-        found = resolve(self._store, kind, object_id or name)
-        return found.id, name_of(found)
 
     # ---- update --------------------------------------------------------------------------------------
 
@@ -350,7 +245,9 @@ class ObjectApi:
         update.spec = self._new_spec(request.spec, kind, what)
         await in_thread(self._store, partial(check_spec, label_of(kind), update.spec, what, is_update=True))
         if kind is Service:
-            update.spec, update.warnings = await self._prepare_service(update.spec, current, request.logins, what)
+            update.spec, update.warnings = await prepare_service(
+                self._store, self._calls, update.spec, current, request.logins, what=what, clock=self._clock
+            )
 
     async def _check_restart_or_rollback(self, update: _Update) -> None:
         current = update.current
@@ -404,7 +301,7 @@ class ObjectApi:
             warnings = apply_availability(transaction, item, update.spec, force=request.force)
         check_version(current if has_same_settings(current, item) else item, request.version_index, what)
         if not isinstance(item, Service):
-            self._replace_spec(transaction, item, update.spec, what)
+            replace_spec(transaction, item, update.spec, what, membership=self._membership, nodes=self._nodes)
             return item, warnings
         spec = update.spec
         if update.verb is not UpdateVerb.UPDATE:
@@ -434,41 +331,6 @@ class ObjectApi:
         if edited != service:
             transaction.update(edited)
         return edited
-
-    def _replace_spec(self, transaction: Transaction, item: Any, spec: Any, what: str) -> None:
-        """Writes the new spec of anything but a service."""
-        if isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
-            raise InvalidArgument(
-                what, "its content cannot change, only its labels", "create a new one with another name"
-            )
-        if isinstance(item, Network) and without_labels(item.spec) != without_labels(spec):
-            raise InvalidArgument(what, "only the labels of a network can change", "create another network")
-        if isinstance(item, Cluster) and without_tunables(item.spec) != without_tunables(spec):
-            raise InvalidArgument(
-                what,
-                "only the name, labels, certificate lifetime, heartbeat period, task history, "
-                "data-path port and the settings for routes can change this way",
-                "use orch team for quotas and privileges, orch cluster lock for autolock, "
-                "or orch cluster ca --rotate for the root CA",
-            )
-        if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
-            check_data_path_port(transaction, spec.network.data_path_port, what)
-        if isinstance(item, Node) and spec.policy != item.spec.policy:
-            raise InvalidArgument(what, "nodes no longer have policy rules", "use orchd --deny, or orch team set")
-        if isinstance(item, Volume) and spec.annotations.name != name_of(item):
-            raise InvalidArgument(what, "a volume cannot change its name", "create another volume")
-        Allowance(transaction, owner_of(item)).check([spec], what)
-        if isinstance(item, Node):
-            self._nodes.check_update(transaction, item, spec, what)
-        if isinstance(item, (Secret, Config)):
-            item.spec.annotations.CopyFrom(spec.annotations)
-        else:
-            item.spec.CopyFrom(spec)
-        if isinstance(item, Cluster):
-            admit_proxies(transaction, item.spec.ingress, what)
-        check_policies(transaction, [item], what)
-        self._membership.assign(transaction, item, what)
-        transaction.update(item)
 
     # ---- scale ---------------------------------------------------------------------------------------
 
@@ -551,31 +413,7 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> tuple[str, str, list[str]]:
             item = resolve(transaction, kind, request.reference)
-            found: list[str] = []
-            if isinstance(item, Task) and request.container_only:
-                remove_container(transaction, item)
-                return item.id, name_of(item), found
-            if isinstance(item, Node) and request.rejoin:
-                keep_for_rejoin(transaction, item, what)
-                return item.id, name_of(item), found
-            if isinstance(item, Node) and not should_be_manager(item):  # a manager has left Raft by now
-                check_still_down(item, request, what)
-            reason = removal_obstacle(transaction, item, force=request.force)
-            if reason:
-                raise FailedPrecondition(what, reason, "remove its users first")
-            if isinstance(item, Service):
-                edited = transaction.edit(Service, item.id)
-                edited.pending_delete = True
-                found = declare_guards(transaction, [edited], [], what)
-                transaction.update(edited)
-            elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
-                # Its only users are being removed, and it is deleted after them.
-                transaction.update(pruning.marked(item))
-            else:
-                if isinstance(item, Node):
-                    revoke_node(transaction, item)
-                transaction.delete(kind, item.id)
-            self._membership.record(transaction, item, None, origin)
+            found = write_removal(transaction, item, request, what, membership=self._membership, origin=origin)
             return item.id, name_of(item), found
 
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None

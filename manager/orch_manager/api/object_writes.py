@@ -1,0 +1,162 @@
+"""The rules for each kind of object when a transaction creates, changes or removes one.
+
+`service_changes` has those for changing a service. `what` begins the message of each error.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.guards import declare_guards
+from orch_manager.admission.neighbours import check_team_subnets
+from orch_manager.admission.network_drivers import check_data_path_port
+from orch_manager.admission.proxies import admit_proxies
+from orch_manager.admission.quotas import check_quotas
+from orch_manager.admission.routes import RequestContext
+from orch_manager.admission.services import ServiceWrite, admit_services
+from orch_manager.admission.volume_policies import (
+    check_policies,
+)
+from orch_manager.api.nodes import NodeRules, check_still_down, keep_for_rejoin
+from orch_manager.api.object_checks import (
+    check_name_is_free,
+)
+from orch_manager.api.references import check_not_removed, removal_obstacle, users_of
+from orch_manager.api.stacks import pruning
+from orch_manager.api.stacks.history import RequestOrigin
+from orch_manager.api.stacks.membership import StackMembership
+from orch_manager.api.stacks.specs import without_labels, without_tunables
+from orch_manager.ca.revocation import revoke_node
+from orch_manager.clock import Clock
+from orch_manager.control_loops.allocator.addresses import AllocationError
+from orch_manager.control_loops.allocator.planning import SubnetPlan
+from orch_manager.releases.dependencies import start_waiting
+from orch_manager.releases.pod_versions import join_pod
+from orch_manager.state.containers import remove_container
+from orch_manager.state.owners import owner_of, owner_of_new
+from orch_manager.state.queries import name_of, should_be_manager
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.transaction import Transaction
+from orch_proto.control_pb2 import (
+    RemoveRequest,
+)
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task, Volume
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+def admit_new(
+    transaction: Transaction,
+    kind: Any,
+    spec: Any,
+    object_id: str,
+    what: str,
+    *,
+    membership: StackMembership,
+    clock: Clock,
+) -> StoreObject:
+    """Checks a new object against the cluster state and returns it. The caller stores it."""
+    item: StoreObject
+    team = owner_of_new(transaction, kind, spec)
+    # An object that only waits for its last user to stop gives up its name.
+    for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
+        transaction.update(pruning.renamed(removed))
+    if kind is not Service:
+        Allowance(transaction, team).check([spec], what)
+    if kind is Network:
+        try:
+            SubnetPlan(transaction).take(spec)
+        except AllocationError as error:
+            raise FailedPrecondition(what, str(error), error.advice) from error
+        check_team_subnets(transaction, team, spec, what)
+    if kind is Service:
+        check_name_is_free(transaction, spec, what)
+        check_not_removed(transaction, spec, Service(), what)
+        admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(clock.unix_ms(), team))
+        item = Service(id=object_id, team=team, spec=spec, spec_version=1, revision=1)
+        join_pod(transaction, item)
+        start_waiting(item, clock.unix_ms())
+    elif kind is Config:
+        item = kind(id=object_id, team=team, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
+    else:
+        item = kind(id=object_id, team=team, spec=spec)
+    membership.assign(transaction, item, what)
+    check_quotas(transaction, [item], what)
+    if isinstance(item, Volume):
+        check_policies(transaction, [item], what)
+    return item
+
+
+def replace_spec(
+    transaction: Transaction, item: Any, spec: Any, what: str, *, membership: StackMembership, nodes: NodeRules
+) -> None:
+    """Writes the new spec of anything but a service."""
+    if isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
+        raise InvalidArgument(what, "its content cannot change, only its labels", "create a new one with another name")
+    if isinstance(item, Network) and without_labels(item.spec) != without_labels(spec):
+        raise InvalidArgument(what, "only the labels of a network can change", "create another network")
+    if isinstance(item, Cluster) and without_tunables(item.spec) != without_tunables(spec):
+        raise InvalidArgument(
+            what,
+            "only the name, labels, certificate lifetime, heartbeat period, task history, "
+            "data-path port and the settings for routes can change this way",
+            "use orch team for quotas and privileges, orch cluster lock for autolock, "
+            "or orch cluster ca --rotate for the root CA",
+        )
+    if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
+        check_data_path_port(transaction, spec.network.data_path_port, what)
+    if isinstance(item, Node) and spec.policy != item.spec.policy:
+        raise InvalidArgument(what, "nodes no longer have policy rules", "use orchd --deny, or orch team set")
+    if isinstance(item, Volume) and spec.annotations.name != name_of(item):
+        raise InvalidArgument(what, "a volume cannot change its name", "create another volume")
+    Allowance(transaction, owner_of(item)).check([spec], what)
+    if isinstance(item, Node):
+        nodes.check_update(transaction, item, spec, what)
+    if isinstance(item, (Secret, Config)):
+        item.spec.annotations.CopyFrom(spec.annotations)
+    else:
+        item.spec.CopyFrom(spec)
+    if isinstance(item, Cluster):
+        admit_proxies(transaction, item.spec.ingress, what)
+    check_policies(transaction, [item], what)
+    membership.assign(transaction, item, what)
+    transaction.update(item)
+
+
+def write_removal(
+    transaction: Transaction,
+    item: StoreObject,
+    request: RemoveRequest,
+    what: str,
+    *,
+    membership: StackMembership,
+    origin: RequestOrigin,
+) -> list[str]:
+    """Removes an object or marks it for removal. Returns any warnings."""
+    found: list[str] = []
+    if isinstance(item, Task) and request.container_only:
+        remove_container(transaction, item)
+        return found
+    if isinstance(item, Node) and request.rejoin:
+        keep_for_rejoin(transaction, item, what)
+        return found
+    if isinstance(item, Node) and not should_be_manager(item):  # a manager has left Raft by now
+        check_still_down(item, request, what)
+    reason = removal_obstacle(transaction, item, force=request.force)
+    if reason:
+        raise FailedPrecondition(what, reason, "remove its users first")
+    if isinstance(item, Service):
+        edited = transaction.edit(Service, item.id)
+        edited.pending_delete = True
+        found = declare_guards(transaction, [edited], [], what)
+        transaction.update(edited)
+    elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
+        # Its only users are being removed, and it is deleted after them.
+        transaction.update(pruning.marked(item))
+    else:
+        if isinstance(item, Node):
+            revoke_node(transaction, item)
+        transaction.delete(type(item), item.id)
+    membership.record(transaction, item, None, origin)
+    return found
