@@ -13,7 +13,7 @@ import pytest
 
 from orch_kernel import KernelError
 from orch_runtime.errors import SupervisorRefused
-from orch_runtime.supervisor.core import MAX_IN_FLIGHT
+from orch_runtime.supervisor.start_queue import MAX_IN_FLIGHT
 from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 

@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Task
 from orch_runtime.config import ContainerConfig, Mount
 from orch_runtime.errors import ContainerNotFound, SupervisorRefused, WrongState
 from orch_runtime.names import DEFAULT_POOL_SIZE
-from orch_runtime.supervisor.core import MAX_IN_FLIGHT
+from orch_runtime.supervisor.start_queue import MAX_IN_FLIGHT
 from runtime.client import RuntimeClient
 from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
 

@@ -10,7 +10,7 @@ import pytest
 
 from orch_runtime.config import ContainerConfig
 from orch_runtime.errors import ContainerExists, ContainerNotFound, StartFailed, WrongState
-from orch_runtime.supervisor.core import MAX_IN_FLIGHT
+from orch_runtime.supervisor.start_queue import MAX_IN_FLIGHT
 from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, first_exit, setting, wait_for
 

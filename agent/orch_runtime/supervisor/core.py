@@ -16,7 +16,6 @@ import time
 import zlib
 
 from orch_kernel import KernelError, fdstore
-from orch_kernel.descriptors import pidfd_send_signal
 from orch_runtime import names
 from orch_runtime.cgroups.update import change_limits
 from orch_runtime.child.container import START
@@ -25,7 +24,6 @@ from orch_runtime.errors import (
     NOT_FOUND,
     ContainerExists,
     ContainerNotFound,
-    InvalidConfig,
     RuntimeFailure,
     StartFailed,
     SupervisorRefused,
@@ -38,35 +36,26 @@ from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod, with_partner
 from orch_runtime.supervisor.log_writer import LogPump
+from orch_runtime.supervisor.oom import call_on_oom
+from orch_runtime.supervisor.signals import check_has_processes, send_signal
+from orch_runtime.supervisor.start_queue import StartQueue
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from orch_kernel.fdstore import FdStore
-    from orch_kernel.loop import Loop, Timer
+    from orch_kernel.loop import Loop
     from orch_runtime.cgroups import CgroupBackend
     from orch_runtime.pipe_server import PipeServer
     from orch_runtime.plan import LimitsPlan, Plan
 
 MAX_CONTAINERS = 4096
-MAX_IN_FLIGHT = 6
-#: A start that takes longer waits for something, such as a file system that hangs. It continues without its slot.
-_SLOT_S = 2.0
-_OOM_VICTIM_S = 0.2
 
 
 def unix_ms() -> int:
     """Returns the time in Unix milliseconds."""
     return time.time_ns() // 1_000_000
-
-
-def _check_has_processes(container: Container) -> None:
-    if container.status == names.STATUS_EXITED:
-        raise WrongState(f"container {container.id} has exited")
-    if not container.cgroup:
-        # PID 0 is this process group, and the empty name is the cgroup of all containers.
-        raise WrongState(f"container {container.id} has not started yet; try again")
 
 
 class Supervisor:
@@ -90,9 +79,7 @@ class Supervisor:
         self.publish: Callable[[dict[str, object]], None] = lambda _event: None
         self.on_other_exit: Callable[[int, int, int], None] = lambda _pid, _start, _status: None
         self.pipes = pipes
-        self._queue: list[tuple[Container, Callable[[], None]]] = []
-        #: The containers that hold one of the MAX_IN_FLIGHT start slots, and the timers that take them away.
-        self._starting: dict[Container, Timer] = {}
+        self._starts = StartQueue(loop)
         self.closing = False
 
     # ---- lookup ----
@@ -158,24 +145,7 @@ class Supervisor:
             except Exception as error:
                 self._abort(container, error)
 
-        self._queue.append((container, create))
-        self._start_queued()
-
-    def _start_queued(self) -> None:
-        while self._queue and len(self._starting) < MAX_IN_FLIGHT:
-            container, create = self._queue.pop(0)
-            self._take_slot(container)
-            create()
-
-    def _take_slot(self, container: Container) -> None:
-        self._starting[container] = self.loop.after(_SLOT_S, lambda: self._release_slot(container))
-
-    def _release_slot(self, container: Container) -> None:
-        if container in self._starting:
-            self._starting.pop(container).cancel()
-        if self._queue:
-            # Not a direct call: a long queue of starts that all fail would exceed the recursion limit.
-            self.loop.after(0, self._start_queued)
+        self._starts.add(container, create)
 
     def _create(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
         plan = {**with_partner(plan, self.containers), "process": restrict_mknod(plan["process"], self.cgroups)}
@@ -277,7 +247,7 @@ class Supervisor:
             if container.child is None:  # the commit failed, and the start was aborted
                 return
         if child.executing:
-            self._release_slot(container)  # execve waits if another container holds a lease on the program
+            self._starts.release_slot(container)  # execve waits if another container holds a lease on the program
         if child.closed:
             self.loop.forget(child.channel.fileno())
             if child.failure is None and child.executing:
@@ -299,7 +269,7 @@ class Supervisor:
             self._settle(container, names.STATUS_CREATED)
 
     def _settle(self, container: Container, status: str) -> None:
-        self._release_slot(container)
+        self._starts.release_slot(container)
         container.status = status
         waiting, container.on_settled = container.on_settled, []
         for callback in waiting:
@@ -307,7 +277,7 @@ class Supervisor:
 
     def _abort(self, container: Container, error: Exception) -> None:
         """Removes every trace of a container that did not start, and reports the error to waiting callers."""
-        self._release_slot(container)
+        self._starts.release_slot(container)
         waiting, container.on_settled = container.on_settled, []
         child, container.child = container.child, None
         if child is not None:
@@ -452,59 +422,17 @@ class Supervisor:
 
     def watch_oom(self, container: Container) -> None:
         """Publishes an event whenever the container runs out of memory."""
-        fd = container.oom_fd
-        if fd < 0:
-            return
-
-        kills = 0
-
-        def publish() -> None:
-            if container.status != names.STATUS_EXITED:
-                self.publish({"event": names.EVENT_OOM, "id": container.id})
-
-        def publish_if_killed() -> None:
-            nonlocal kills
-            before, kills = kills, self.cgroups.oom_kills(container.cgroup)
-            if kills > before:
-                publish()
-
-        def on_oom(_events: int) -> None:
-            if not self.cgroups.ran_out_of_memory(fd):
-                return
-            if self.cgroups.version == 1 and "/" in container.cgroup:
-                # Cgroup v1 notifies every container of a full quota group, before it chooses a victim.
-                self.loop.after(_OOM_VICTIM_S, publish_if_killed)
-            else:
-                publish()
-
-        self.loop.watch(fd, on_oom, self.cgroups.oom_events)
+        # During recovery `publish` is not set yet, so it is looked up for each event.
+        call_on_oom(
+            container, self.loop, self.cgroups, lambda: self.publish({"event": names.EVENT_OOM, "id": container.id})
+        )
 
     # ---- signals, deletion and updates ----
-
-    def kill(self, container: Container, number: int, *, all_processes: bool) -> None:
-        """Sends a signal to a container. SIGKILL also works on a paused or frozen container."""
-        _check_has_processes(container)
-        if not 1 <= number < signal.NSIG:
-            raise InvalidConfig("signal", f"{number} is not a signal")
-        if (all_processes or container.freezes) and number == signal.SIGKILL:
-            self.cgroups.kill(container.cgroup)
-            return
-        targets = self.cgroups.processes(container.cgroup) if all_processes else [container.pid]
-        for pid in targets:
-            try:
-                if pid == container.pid and container.pidfd >= 0:
-                    pidfd_send_signal(container.pidfd, number)
-                else:
-                    os.kill(pid, number)
-            except ProcessLookupError:
-                continue
-        if number == signal.SIGKILL and container.status == names.STATUS_PAUSED:
-            self.cgroups.freeze(container.cgroup, frozen=False)
 
     def kill_sharers(self, partner_id: str) -> None:
         """Kills all processes in the containers that share a container's network namespace."""
         for sharer in [each for each in self.by_pid.values() if each.partner == partner_id]:
-            self.kill(sharer, signal.SIGKILL, all_processes=False)
+            send_signal(self.cgroups, sharer, signal.SIGKILL, all_processes=False)
             self.cgroups.kill(sharer.cgroup)
 
     def delete(self, container: Container, done: Callable[[], None], *, force: bool) -> None:
@@ -536,7 +464,7 @@ class Supervisor:
         container.on_exit.append(remove)
         if len(container.on_exit) == 1:  # otherwise an earlier request has killed it
             self.cgroups.kill(container.cgroup)
-            self.kill(container, signal.SIGKILL, all_processes=False)
+            send_signal(self.cgroups, container, signal.SIGKILL, all_processes=False)
 
     def set_paused(self, container: Container, *, paused: bool) -> None:
         """Pauses or resumes a container."""
@@ -550,5 +478,5 @@ class Supervisor:
 
     def update(self, container: Container, limits: LimitsPlan) -> list[str]:
         """Changes a container's limits and returns any warnings."""
-        _check_has_processes(container)
+        check_has_processes(container)
         return change_limits(self.cgroups, container.cgroup, limits)

@@ -12,6 +12,7 @@ from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure
 from orch_runtime.supervisor.attach import attach, close_input
 from orch_runtime.supervisor.freezes import Freeze
 from orch_runtime.supervisor.quota_groups import check_group
+from orch_runtime.supervisor.signals import send_signal
 from orch_runtime.supervisor.usage import container_usage
 
 TYPE_CHECKING = False
@@ -97,7 +98,9 @@ class Operations:
         number = request.fields.get("signal", signal.SIGTERM)
         if not isinstance(number, int):
             raise InvalidConfig("signal", "must be a number")
-        self.supervisor.kill(self._container(request), number, all_processes=bool(request.fields.get("all")))
+        send_signal(
+            self.supervisor.cgroups, self._container(request), number, all_processes=bool(request.fields.get("all"))
+        )
         return {}
 
     def _delete(self, request: Request) -> None:
