@@ -25,24 +25,22 @@ from orch_agent.faults import FaultBoundary
 from orch_agent.logs.log_reader import last_output
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView
+from orch_agent.task.applied_settings import AppliedSettings
 from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.context import TaskContext
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.device_hooks import DeviceHooks
 from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
-from orch_agent.task.limits import set_limits
 from orch_agent.task.pods import PodLink
 from orch_agent.task.preparation import PreparedTask
 from orch_agent.task.record import TaskRecord
-from orch_agent.task.setup.files import own_addresses
 from orch_agent.task.setup.partner import join_partner
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import delete_container, send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_key
-from orch_model.volumes.anonymous import creator_key
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -74,7 +72,6 @@ class TaskController:
         record: TaskRecord | None = None,
         existing: ContainerView | None = None,
     ) -> None:
-        self.task = task
         #: When this process learned of the task, on the monotonic clock.
         self.known_since_s = time.monotonic()
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
@@ -89,15 +86,10 @@ class TaskController:
         self._is_written = True
         #: True from READY until the task may start.
         self._is_waiting = False
-        self._prepared_version = task.limits_version
-        #: What the container has been given. Only standalone containers keep it up to date.
-        self._resources = task.spec.resources
         self._context = context
         self._existing = existing
-        self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
-        if self._dependencies is not None:
-            self._pod.own_addresses = own_addresses(task, self._dependencies.networks)
+        self._settings = AppliedSettings(task, context, self.tracker, self._pod, record)
         #: Every task has a link, even outside a pod, and its event also announces each change by the leader.
         self._task_or_pod_changed = self._pod.changed
         self._device_hooks = (
@@ -109,6 +101,11 @@ class TaskController:
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
 
     # ---- queries and events ------------------------------------------------------------------------
+
+    @property
+    def task(self) -> objects.Task:
+        """The task as it is assigned now."""
+        return self._settings.task
 
     @property
     def status(self) -> types.TaskStatus:
@@ -123,7 +120,7 @@ class TaskController:
     @property
     def dependencies(self) -> TaskDependencies:
         """The networks, secrets and configs that the task uses."""
-        return self._dependencies if self._dependencies is not None else self._context.preparer.dependencies(self.task)
+        return self._settings.dependencies
 
     def snapshot(self) -> objects.Task:
         """Returns a copy of the task with its current status."""
@@ -155,10 +152,10 @@ class TaskController:
         """Applies a new desired state, new limits or a new owner."""
         if task.desired_state < self.task.desired_state:
             return  # The desired state never moves backwards.
-        if task.team != self.task.team and self._dependencies is not None:
+        if task.team != self.task.team:
             with FaultBoundary(task.id):
-                self._context.records.write_task(task, self._dependencies)
-        self.task = task
+                self._settings.save(task)
+        self._settings.task = task
         self._pod.update(task)
 
     def abandon(self) -> None:
@@ -175,8 +172,7 @@ class TaskController:
 
     def drop_dependencies(self) -> None:
         """Drops a finished task's secrets. A local replacement needs them until a leader acknowledges the exit."""
-        self._dependencies = TaskDependencies()
-        self._context.records.drop_dependencies(self.task.id)
+        self._settings.drop_dependencies()
 
     def container_exited(self, exit_status: ContainerExit) -> None:
         """Records the container's exit."""
@@ -271,7 +267,7 @@ class TaskController:
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
-        self.prepared = await self._prepare()
+        self.prepared = await self._settings.prepare()
         await self._start_container()
         return True
 
@@ -291,15 +287,13 @@ class TaskController:
 
     async def _prepare_and_wait(self) -> bool:
         """Prepares the task and waits until its desired state is RUNNING. Returns False if it was stopped first."""
-        if self._dependencies is None:
-            self._dependencies = self._context.preparer.dependencies(self.task)
-            self._context.records.write_task(self.task, self._dependencies)
+        self._settings.select_dependencies()
         self.tracker.advance(types.TASK_STATE_ACCEPTED, "accepted")
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was prepared")
             return False
         self.tracker.advance(types.TASK_STATE_PREPARING, "preparing")
-        self.prepared = await run_unless(self._prepare(), self._wait_for_stop_request())
+        self.prepared = await run_unless(self._settings.prepare(), self._wait_for_stop_request())
         if self.prepared is None:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
             return False
@@ -318,37 +312,16 @@ class TaskController:
     def _may_start(self) -> bool:
         return self.task.desired_state == types.TASK_STATE_RUNNING and self._pod.may_start
 
-    async def _prepare(self) -> PreparedTask:
-        # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
-        # preparation must produce the same result.
-        assert self._dependencies is not None
-        await self._context.open_layers.wait(container_key(self.task))
-        self._prepared_version = self.task.limits_version
-        self._resources = self.task.spec.resources
-        self._pod.own_addresses = own_addresses(self.task, self._dependencies.networks)
-        prepared = await self._context.preparer.prepare(self.task, self._dependencies)
-        if is_standalone(self.task):
-            self.status.image_id = prepared.image_id
-        self.status.has_anonymous_volume = any(map(creator_key, prepared.volumes.values()))
-        self.status.subvolumes[:] = prepared.subvolumes
-        return prepared
-
     async def _start(self) -> None:
         if is_standalone(self.task):
             await self._context.preparer.networks.check_host_ports(self.task)
-            if self._prepared_version != self.task.limits_version or self.task.spec.container.device_requests:
-                await self._prepare_again()
+            if self._settings.has_changed_since_prepared or self.task.spec.container.device_requests:
+                self.prepared = await self._settings.prepare_again()
         self.status.ports.extend(ports_in_host_mode(self.task))
         self.tracker.advance(types.TASK_STATE_STARTING, "starting")
         # From here on, a restarted agent must look for the container regardless of what the leader knows.
         self._context.records.write_status(self.task.id, self.status)
         await self._start_container()
-
-    async def _prepare_again(self) -> None:
-        """Applies what has changed while a standalone container waited: its limits, fixed addresses or devices."""
-        if error := await self._change_networks(self.task):
-            raise TaskFailure(error, types.FAILURE_REASON_NETWORK)
-        self.prepared = await self._prepare()
 
     async def _start_container(self) -> None:
         assert self.prepared is not None
@@ -403,7 +376,7 @@ class TaskController:
         monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records, self.connect)
         probing = asyncio.get_running_loop().create_task(monitor.run(self.prepared.health, self._mark_running))
         stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
-        limiting = asyncio.get_running_loop().create_task(self._apply_changes_in_place())
+        limiting = asyncio.get_running_loop().create_task(self._settings.apply_changes_in_place())
         try:
             waiting: set[asyncio.Future[Any]] = {self._exit, probing, stop_requested}
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -438,45 +411,6 @@ class TaskController:
                 await self._stop()
                 raise
 
-    def _has_change_in_place(self) -> bool:
-        """For a standalone container, `limits_version` counts the changes of its networks too."""
-        return self.task.limits_version != self.status.limits.version
-
-    async def _apply_changes_in_place(self) -> None:
-        """Applies changes to a running task's resource limits, and to a standalone container's networks."""
-        while True:
-            await wait_until(self._has_change_in_place, self._task_or_pod_changed)
-            task = self.task
-            if is_standalone(task):
-                result = await self._update_standalone(task)
-            else:
-                result = await set_limits(self._context.runtime, task)
-            self.status.limits.CopyFrom(result)
-            if not self.status.limits.error and not is_standalone(self.task):
-                self.tracker.set_message("limits changed", self.tracker.notice())
-            self._context.records.try_write_status(self.task.id, self.status)
-            self.tracker.report()
-
-    async def _update_standalone(self, task: objects.Task) -> types.LimitsStatus:
-        if task.spec.resources != self._resources:
-            result = await set_limits(self._context.runtime, task)
-            if result.error:
-                return result
-            self._resources = task.spec.resources
-        return types.LimitsStatus(version=task.limits_version, error=await self._change_networks(task))
-
-    async def _change_networks(self, task: objects.Task) -> str:
-        """Returns why the change failed, or an empty string."""
-        try:
-            if task.spec.container.namespaces.network != "host":
-                previous = self.dependencies
-                self._dependencies = self._context.preparer.dependencies(task)
-                await self._context.preparer.networks.reattach(task, self._dependencies, previous.networks)
-                self._context.records.write_task(task, self._dependencies)
-        except (TaskFailure, OSError) as error:
-            return str(error)
-        return ""
-
     # ---- stopping ----------------------------------------------------------------------------------
 
     def _should_stop(self) -> bool:
@@ -488,9 +422,9 @@ class TaskController:
     async def _stop(self) -> None:
         """Drains connections and stops the container. Returns once it has exited."""
         assert self.prepared is not None
-        if self._dependencies is not None and self._should_stop():
+        if self._should_stop():
             # Lets a restarted agent recognise the exit as a requested stop.
-            self._context.records.write_task(self.task, self._dependencies)
+            self._settings.save(self.task)
         await self._pod.wait_for_turn()
         if self.status.state >= types.TASK_STATE_RUNNING and not self.tracker.paused:
             await self.drain.delay_stop(self.task, self.status.container.pid, self._exit)

@@ -38,8 +38,11 @@ _CALL_TIMEOUT_S: Final = 5.0
 class User(Protocol):
     """What a lease needs of a task's controller."""
 
-    task: Task
     tracker: StatusTracker
+
+    @property
+    def task(self) -> Task:
+        """The task as it is assigned now."""
 
     @property
     def has_network(self) -> bool:
