@@ -147,7 +147,7 @@ async def _measure(root: Path, netd_pid: int, options: argparse.Namespace) -> No
 
     async def apply(change: Callable[[], AssignmentDelta]) -> None:
         await asyncio.gather(*sync.apply(cluster.assigned, change(), confirm="set"))
-        await sync.applied()
+        await sync.confirmations.applied()
 
     async def compare_after_a_change() -> None:
         await apply(partial(cluster.replace_task, 0))

@@ -129,7 +129,7 @@ async def agent(lab: Lab) -> AsyncIterator[tuple[NetworkSync, PacketLink]]:
             await sync.routes.set_route_targets(key, [(each, 80) for each in tasks])
             placed.update(tasks)
 
-    sync.on_flushed = set_targets
+    sync.confirmations.on_flushed = set_targets
     async with asyncio.timeout(60), TaskGroup() as group:
         loops = [group.create_task(sync.run()), group.create_task(link.run())]
         await link.call(protocol.OP_PING)
@@ -140,7 +140,7 @@ async def agent(lab: Lab) -> AsyncIterator[tuple[NetworkSync, PacketLink]]:
 
 async def settle(sync: NetworkSync, cluster: Cluster, delta: AssignmentDelta) -> None:
     await asyncio.gather(*sync.apply(cluster.assigned, delta, confirm="set"))
-    await sync.applied()
+    await sync.confirmations.applied()
 
 
 def state(lab: Lab) -> dict[str, Any]:

@@ -255,7 +255,7 @@ def test_a_port_passes_from_one_service_to_another(lab: Lab, net: NetworkClient)
             await agent.expect_web(net)
             for changed in ("new", "web"):
                 agent.sync.apply(held, AssignmentDelta(services={changed}), confirm=changed)
-                await agent.sync.applied()
+                await agent.sync.confirmations.applied()
                 del agent.web.ports[:]
 
     asyncio.run(scenario())
@@ -299,7 +299,7 @@ def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: Networ
         async def next_change() -> set[str]:
             return await calls.get() or await next_change()
 
-        agent.sync.on_flushed = hook
+        agent.sync.confirmations.on_flushed = hook
         agent.web.routes.add(host="shop.example.com", port=80)
         agent.web.networks[0].endpoints.add(task_id="asker", node_id="node", address="10.0.1.5", takes_requests=True)
         held = AssignedObjects(
@@ -307,7 +307,7 @@ def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: Networ
         )
         async with agent.running():
             await agent.link.call("status")
-            applied = asyncio.create_task(agent.sync.applied())
+            applied = asyncio.create_task(agent.sync.confirmations.applied())
             agent.requests += agent.sync.apply(held, AssignmentDelta(complete=True), confirm="1")
             assert await next_change() == {"web"}
             assert [endpoint.task_id for endpoint in agent.sync.routes.route_endpoints("web")] == ["asker"]

@@ -199,7 +199,7 @@ class Agent:
             calls=self._calls,
             relay=self._relay,
             handler=self,
-            applied=self._network.applied,
+            applied=self._network.confirmations.applied,
             traffic=self._traffic,
             cpu=CpuMeter(self._runtime),
             leases=self._leases,
@@ -262,7 +262,7 @@ class Agent:
             self._assigned_objects,
             self._network.routes,
         )
-        self._network.on_flushed = self._ingress.apply
+        self._network.confirmations.on_flushed = self._ingress.apply
         self._traffic = TrafficCounter(self._ingress, self._assigned_objects)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
         self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import islice
@@ -58,6 +58,19 @@ def spans_nodes(network: objects.Network, local_node: LocalNode) -> bool:
     is_overlay = network.spec.driver in {"", "overlay"} and bool(network.vni)
     lacks_key = network.spec.encrypted and not local_node.key
     return is_overlay and bool(local_node.data_path_address) and not lacks_key
+
+
+def network_ids_of(service: dispatcher.ServiceEndpoints | None) -> set[str]:
+    """Returns the IDs of a service's networks. A service that is not assigned has none."""
+    return {attachment.network_id for attachment in service.networks} if service is not None else set()
+
+
+def spanning_networks(
+    service: dispatcher.ServiceEndpoints, assigned: Mapping[str, objects.Network], local_node: LocalNode
+) -> set[str]:
+    """Returns the IDs of those of a service's assigned networks that extend to other nodes."""
+    networks = filter(None, map(assigned.get, network_ids_of(service)))
+    return {network.id for network in networks if spans_nodes(network, local_node)}
 
 
 def desired_network(network: objects.Network, local_node: LocalNode) -> protocol.Network | None:

@@ -105,7 +105,7 @@ class RoutedTasks:
             not in `route_endpoints` with that port, or if this node could not create the task's network.
 
         Raises:
-            LinkLost: the network process does not respond. `NetworkSync.on_flushed` is called when it is back.
+            LinkLost: the network process does not respond. `Confirmations.on_flushed` is called when it is back.
             LinkRefused: the node has too many targets.
         """
         wanted = dict.fromkeys(targets)

@@ -12,35 +12,32 @@ periodically, and whenever requests may have been sent out of order. Only what d
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import islice
 
-from msgspec import structs
-
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
+from orch_agent.network.confirmations import Confirmations
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
     is_peer_address,
-    published_ports,
-    spans_nodes,
+    network_ids_of,
+    spanning_networks,
 )
-from orch_agent.network.port_conflicts import addresses_at
+from orch_agent.network.port_sync import PortSync
+from orch_agent.network.requests import NetworkRequests
 from orch_agent.network.route_endpoints import RoutedTasks, route_endpoints
-from orch_agent.network.sent_ports import Ports, SentPorts, key_fields
 from orch_agent.network.sent_services import Rows, SentServices
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_builder.containers import step_containers
-from orch_model.network.published_ports import is_interface_name
 from orch_network import limits, protocol
 from orch_network.errors import Conflict, UnknownObject
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
-from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 #: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service.
@@ -52,7 +49,6 @@ _SETTLE_INTERVAL_S = 0.005
 _ATTACH_TIMEOUT_S = 15.0
 #: The interval between address checks for interfaces that have published ports.
 POLL_INTERVAL_S = 5.0
-log = loggers.get("network")
 
 
 class NetworkSync:
@@ -74,34 +70,20 @@ class NetworkSync:
         self._alive = alive
         self._assigned_objects = AssignedObjects()
         self._has_assignments = False
-        self._ports_closed = False
         self._all_dirty = False
-        #: Whether a request was refused since the complete state was last sent.
-        self._was_refused = False
         #: For each changed service, its changed rows, or None if anything may have changed.
         self._dirty_services: dict[str, Rows | None] = {}
         self._dirty_peers: set[str] = set()
         self._services = SentServices()
-        self._ports = SentPorts(forwarded=forwarded)
+        self._requests = NetworkRequests(link, lambda network_id: network_id in self._assigned_objects.networks)
+        self._ports = PortSync(link, self._requests, forwarded=forwarded)
         self._wake = asyncio.Event()
-        #: The number of requests that `apply` has scheduled and that have not been sent yet.
-        self._scheduled = 0
         #: Held while services are being sent. A service removed during that time may be sent once more.
         self._send_lock = asyncio.Lock()
-        #: The latest assignment set that the leader wants confirmed, and the latest one that has been applied.
+        #: The latest assignment set that the leader wants confirmed.
         self._to_confirm = ""
-        self._confirmed = ""
-        self._has_confirmed = asyncio.Event()
-        #: Awaited after any assignment has reached the network process, and before it is confirmed. It gets the IDs of
-        #: the changed services that have or had routes, which may be none. It must limit its wait, but does not
-        #: delay the network.
-        self.on_flushed: Callable[[set[str]], Awaitable[None]] | None = None
         self.routes = RoutedTasks(link)
-        #: The assignment set that waits for `on_flushed`.
-        self._flushed = ""
-        self._has_flushed = asyncio.Event()
-        #: Until the first full state, `on_flushed` would take the node to have no routes.
-        self._knows_routes = False
+        self.confirmations = Confirmations(self.routes)
 
     async def connected(self) -> None:
         """Sends the full state after a connection is established, provided that assignments have arrived.
@@ -120,31 +102,28 @@ class NetworkSync:
                 # Tasks attach as soon as this returns, so networks that were assigned meanwhile must exist too.
                 while self._all_dirty:
                     await self._send_full_state()
-            self._has_flushed.set()
+            self.confirmations.flushed()
 
     async def set_forwarding(self, mode: protocol.ForwardingMode) -> None:
         """Tells the network process whose packets the host forwards. Raises `LinkLost`."""
-        await self._send(protocol.OP_FORWARDING_SET, mode=mode.value)
+        await self._requests.send(protocol.OP_FORWARDING_SET, mode=mode.value)
 
     async def _send_full_state(self) -> None:
-        self._all_dirty = self._was_refused = False
+        self._all_dirty = self._requests.was_refused = False
         assigned = self._assigned_objects
-        await self._send(protocol.OP_SUBNETS_SET, subnets=assigned.cluster_subnets)
+        await self._requests.send(protocol.OP_SUBNETS_SET, subnets=assigned.cluster_subnets)
         # Assignments can change during each request, so every step looks at the latest ones.
         for network_id in list(assigned.networks):
             if (network := self._desired_network(network_id)) is not None:
-                await self._send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
-        present = await self._send(protocol.OP_DIGEST)
+                await self._requests.send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
+        present = await self._requests.send(protocol.OP_DIGEST)
         await self._compare_peers(present)
         await self._compare_services(present)
-        self._knows_routes = True
-        await self._send(protocol.OP_TARGETS_KEEP, ids=self.routes.check_targets())
-        present = await self._send(protocol.OP_DIGEST)
-        # Update ports first: a network cannot be removed while a port refers to it. They are set in one request, so a
-        # refused network must not keep all other ports closed.
-        ports = self._ports.effective(present.get("networks"))
-        if protocol.checksum(ports.values()) != present.get("ports"):
-            await self._set_ports(ports)
+        self.confirmations.knows_routes = True
+        await self._requests.send(protocol.OP_TARGETS_KEEP, ids=self.routes.check_targets())
+        present = await self._requests.send(protocol.OP_DIGEST)
+        # Update ports first: a network cannot be removed while a port refers to it.
+        await self._ports.compare(present)
         await self._remove_unused(present, assigned)
 
     async def _compare_peers(self, present: JsonObject) -> None:
@@ -159,9 +138,9 @@ class NetworkSync:
     async def _compare_services(self, present: JsonObject) -> None:
         for network_id, versions in present.get("networks", {}).items():
             self._services.compare(network_id, versions)
-            ids = [key for key in versions if network_id in _network_ids(self._assigned_objects.services.get(key))]
+            ids = [key for key in versions if network_id in network_ids_of(self._assigned_objects.services.get(key))]
             if len(ids) < len(versions):
-                await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
+                await self._requests.send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
         known = (*self._services.ids(), *self.routes.endpoints, *self._assigned_objects.services)
         self._dirty_services = dict.fromkeys(known)
         await self._send_services()
@@ -176,11 +155,11 @@ class NetworkSync:
         alive = set(self._alive())
         alive.update(each for each in present.get("networks", ()) if step_containers.is_in_use(each))
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
-            await self._send(protocol.OP_DETACH, task_id=task_id)
+            await self._requests.send(protocol.OP_DETACH, task_id=task_id)
         alive.update(self._alive())  # more may have started during those requests
         for network_id in set(present.get("networks", ())) - alive:
             if network_id not in self._assigned_objects.networks:
-                await self._send(protocol.OP_NETWORK_REMOVE, id=network_id)
+                await self._requests.send(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     def _desired_peers(self, addresses: Iterable[str]) -> dict[str, str]:
         """Returns the keys of those of the addresses that are peers."""
@@ -189,7 +168,9 @@ class NetworkSync:
         return {each: peers[each].hex() for each in addresses if each in peers and is_peer_address(each, node)}
 
     async def _send_peers(self, keys: dict[str, str], **fields: object) -> None:
-        await self._send(protocol.OP_PEERS_SET, peers=[{"node": node, "key": keys[node]} for node in keys], **fields)
+        await self._requests.send(
+            protocol.OP_PEERS_SET, peers=[{"node": node, "key": keys[node]} for node in keys], **fields
+        )
 
     async def _send_some_peers(self) -> None:
         keys = self._desired_peers(self._dirty_peers)
@@ -229,39 +210,28 @@ class NetworkSync:
                 if not had_expected_version:
                     await self._send_patches(service, attachment, None)
         self._record_routes(service_id, service, is_whole=rows is None)
-        for operation, fields in self._port_requests(service_id):
-            if operation == protocol.OP_PORT_PATCH:
-                await self._send_about(fields["port"]["network_id"], operation, **fields)
-            else:
-                await self._send(operation, **fields)
-        left = self._services.networks(service_id) - _network_ids(service)
+        await self._ports.send(service_id, self._assigned_objects, self._local_node)
+        left = self._services.networks(service_id) - network_ids_of(service)
         self._services.remove(service_id, left)
         for network_id in left:
-            await self._send_about(network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
+            await self._requests.send_about(
+                network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id
+            )
 
     async def _send_patches(
         self, service: dispatcher.ServiceEndpoints, attachment: dispatcher.ServiceOnNetwork, rows: Rows | None
     ) -> bool:
         """Updates a service on a network. Returns False if the network process had another version."""
-        await self._wait_for_scheduled()
+        await self._requests.wait_for_scheduled()
         try:
             patches = self._services.patches(service, attachment, rows, self._assigned_objects, self._local_node)
             for patch in _until_fault(service.service_id, patches):
                 await self._link.call_now(protocol.OP_SERVICE_PATCH, patch)
         except LinkRefused as error:
             self._services.doubt(service.service_id, attachment.network_id)
-            self._report_refusal(protocol.OP_SERVICE_PATCH, error)
+            self._requests.report_refusal(protocol.OP_SERVICE_PATCH, error)
             return error.kind != Conflict.kind
         return True
-
-    async def _set_ports(self, ports: Ports) -> None:
-        """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
-        try:
-            await self._link.call_now(protocol.OP_PORTS_SET, {"ports": protocol.to_json(list(ports.values()))})
-        except LinkRefused:  # the list is too large for a packet, or one of its items is refused
-            await self._send(protocol.OP_PORTS_KEEP, ports=[*map(key_fields, ports)])
-            for port in ports.values():
-                await self._send_about(port.network_id, protocol.OP_PORT_PATCH, port=protocol.to_json(port))
 
     def _desired_network(self, network_id: str) -> protocol.Network | None:
         if (network := self._assigned_objects.networks.get(network_id)) is not None:
@@ -291,10 +261,6 @@ class NetworkSync:
                 self._resend_everything()  # its services and ports were refused too
         return protocol.read_attached(await call(operation, fields))
 
-    def _spanning(self, service: dispatcher.ServiceEndpoints) -> set[str]:
-        networks = filter(None, map(self._assigned_objects.networks.get, _network_ids(service)))
-        return {network.id for network in networks if spans_nodes(network, self._local_node)}
-
     def peers(self) -> list[str]:
         """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
         return [address for address in self._services.nodes if is_peer_address(address, self._local_node)]
@@ -315,7 +281,7 @@ class NetworkSync:
         affected = self._services.on_nodes(lost ^ self.routes.lost_nodes)
         self.routes.lost_nodes = lost
         self.routes.changed |= self.routes.endpoints.keys() & affected
-        self._has_flushed.set()
+        self.confirmations.flushed()
 
     def _mark_dirty(self, service_ids: Iterable[str]) -> None:
         self._dirty_services.update(dict.fromkeys(service_ids))
@@ -329,7 +295,8 @@ class NetworkSync:
         Args:
             assigned: all assigned objects.
             delta: the changes.
-            confirm: the value that `applied` returns once the changes have taken effect. Empty for no confirmation.
+            confirm: the value that `Confirmations.applied` returns once the changes have taken effect. Empty for no
+                confirmation.
 
         Returns:
             The requests in flight, which the caller must await.
@@ -341,10 +308,10 @@ class NetworkSync:
         # A service that is being sent right now could come back after its removal.
         self._all_dirty |= self._send_lock.locked() and bool(delta.services_removed)
         # A service may arrive before its network, or before the subnet that was added for its tasks.
-        self._all_dirty |= self._was_refused and bool(delta.networks)
+        self._all_dirty |= self._requests.was_refused and bool(delta.networks)
         if delta.networks:
             self._mark_dirty(
-                key for key, service in assigned.services.items() if _network_ids(service) & delta.networks
+                key for key, service in assigned.services.items() if network_ids_of(service) & delta.networks
             )
         requests = []
         if delta.subnets_changed:
@@ -371,8 +338,10 @@ class NetworkSync:
         for service_id, old in delta.services_removed.items():
             self._dirty_services.pop(service_id, None)
             self._record_routes(service_id, None)
-            requests.extend(self._start(*request) for request in self._port_requests(service_id))
-            network_ids = _network_ids(old) | self._services.networks(service_id)
+            requests.extend(
+                self._start(*request) for request in self._ports.changes(service_id, assigned, self._local_node)
+            )
+            network_ids = network_ids_of(old) | self._services.networks(service_id)
             self._services.remove(service_id, network_ids)
             requests.extend(
                 self._start(protocol.OP_SERVICE_REMOVE, {"network_id": network_id, "service_id": service_id})
@@ -382,7 +351,9 @@ class NetworkSync:
         for network_id in delta.networks_removed:
             self._services.compare(network_id, {})
             for service_id in {port.service_id for port in self.published() if port.network_id == network_id}:
-                requests.extend(self._start(*request) for request in self._port_requests(service_id))
+                requests.extend(
+                    self._start(*request) for request in self._ports.changes(service_id, assigned, self._local_node)
+                )
         # The network process refuses to remove a network that still has published ports, so an earlier removal may have
         # failed. It is repeated for the removed services' networks that are no longer assigned. If a network is already
         # gone, that has no effect.
@@ -399,14 +370,10 @@ class NetworkSync:
         """Sends changed services and ports until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._send_changes())
-            group.create_task(self._confirm_changes())
+            group.create_task(self.confirmations.run())
 
     async def _send_changes(self) -> None:
-        """Sends changes to the network process, and then passes them on to `_confirm_changes`.
-
-        The ID of an assignment set moves from `_to_confirm` to `_flushed` once the network process has the set, and to
-        `_confirmed` once the routes have it too. A later ID replaces one that still waits.
-        """
+        """Sends changes to the network process, and then passes them on to `confirmations`."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -424,23 +391,8 @@ class NetworkSync:
                     await self._settle_flows()
             except LinkLost:
                 continue  # The full state is resent after reconnecting.
-            if confirm:
-                self._flushed = confirm
-            self._has_flushed.set()
+            self.confirmations.flushed(confirm)
             await asyncio.sleep(SEND_INTERVAL_S)
-
-    async def _confirm_changes(self) -> None:
-        while True:
-            await self._has_flushed.wait()
-            self._has_flushed.clear()
-            confirm, self._flushed = self._flushed, ""
-            if self.on_flushed is not None and self._knows_routes:
-                changed, self.routes.changed = self.routes.changed, set()
-                with FaultBoundary("routes"):
-                    await self.on_flushed(changed)
-            if confirm:
-                self._confirmed = confirm
-                self._has_confirmed.set()
 
     def _record_routes(
         self, service_id: str, service: dispatcher.ServiceEndpoints | None, *, is_whole: bool = True
@@ -450,7 +402,8 @@ class NetworkSync:
             self.routes.addresses.pop(service_id, None)  # its network may have been created again
         serves_routes = self._assigned_objects.ingress is not None
         if serves_routes and service is not None and service.routes:
-            self.routes.record(service_id, route_endpoints(service, self._local_node, self._spanning(service)))
+            spanning = spanning_networks(service, self._assigned_objects.networks, self._local_node)
+            self.routes.record(service_id, route_endpoints(service, self._local_node, spanning))
         else:
             self.routes.record(service_id, None)
 
@@ -471,51 +424,17 @@ class NetworkSync:
     async def _settle_flows(self) -> None:
         """Waits until no flow uses a removed backend. The network process waits for their final replies."""
         while True:
-            response = await self._send(protocol.OP_FLOWS_SETTLE)
+            response = await self._requests.send(protocol.OP_FLOWS_SETTLE)
             if response.get("settled", True):  # a refused request has an empty response
                 return
             await asyncio.sleep(_SETTLE_INTERVAL_S)
-
-    async def applied(self) -> str:
-        """Waits until an assignment set that needs confirmation has taken effect, and returns the latest such set."""
-        await self._has_confirmed.wait()
-        self._has_confirmed.clear()
-        return self._confirmed
-
-    def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
-        desired = self._service_ports(service_id)
-        sent = self._ports.by_service.get(service_id, {})
-        closed = {port.published for key, port in sent.items() if key not in desired}
-        requests = []
-        if closed:
-            # A port that passes to another service is redirected first, so that it never closes.
-            for other_id, other in self._assigned_objects.services.items():
-                if other_id != service_id and any(port.published_port in closed for port in other.ports):
-                    requests += self._ports.requests(other_id, self._service_ports(other_id))
-        return requests + self._ports.requests(service_id, desired)
-
-    def _service_ports(self, service_id: str) -> Ports:
-        """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
-        service = self._assigned_objects.services.get(service_id)
-        if self._ports_closed or service is None:
-            return {}
-        if service.ingress_network_id not in self._assigned_objects.networks:
-            return {}
-        with FaultBoundary(service_id):
-            ports = published_ports(service, self._local_node, self._spanning(service))
-            at_addresses = (
-                structs.replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip)
-            )
-            return {port.key: port for port in at_addresses}
-        return {}
 
     async def follow_interfaces(self) -> None:
         """Republishes ports that are bound to an interface whenever its addresses change. Runs until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            for service_id, service in self._assigned_objects.services.items():
-                uses_interface = any(is_interface_name(port.host_ip) for port in service.ports)
-                if uses_interface and self._service_ports(service_id) != self._ports.by_service.get(service_id, {}):
+            for service_id in self._assigned_objects.services:
+                if self._ports.has_moved(service_id, self._assigned_objects, self._local_node):
                     self._republish(service_id)
 
     def _republish(self, service_id: str) -> None:
@@ -524,38 +443,21 @@ class NetworkSync:
 
     def close_ports(self) -> None:
         """Stops accepting new connections on all published ports. Established connections are unaffected."""
-        self._ports_closed = True
-        for service_id in self._ports.by_service:
+        self._ports.are_closed = True
+        for service_id in self._ports.sent.by_service:
             self._republish(service_id)
 
     @property
     def is_forwarding(self) -> bool:
         """Whether this node has published ports or serves routes."""
-        return bool(self._ports.by_service or self.routes.endpoints)
+        return bool(self._ports.sent.by_service or self.routes.endpoints)
 
     def published(self) -> list[protocol.PublishedPort]:
         """Returns the ports sent to the network process, with the host addresses that were originally requested."""
-        return self._ports.requested()
+        return self._ports.sent.requested()
 
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
-        request = asyncio.get_running_loop().create_task(self._send_if_connected(operation, fields))
-        self._scheduled += 1
-        # Callbacks run in order, so this one follows the task's first step, which sends the request.
-        asyncio.get_running_loop().call_soon(self._count_as_sent)
-        return request
-
-    def _count_as_sent(self) -> None:
-        self._scheduled -= 1
-
-    async def _wait_for_scheduled(self) -> None:
-        while self._scheduled:  # noqa: ASYNC110 -- they are sent in the next turn of the loop
-            await asyncio.sleep(0)
-
-    async def _send_about(self, concerned_id: str, operation: str, **fields: object) -> None:
-        """Sends a request that concerns a network after the one that creates it, and not if it has been withdrawn."""
-        await self._wait_for_scheduled()
-        if concerned_id in self._assigned_objects.networks:
-            await self._send(operation, **fields)
+        return self._requests.schedule(self._send_if_connected(operation, fields))
 
     async def _send_if_connected(self, operation: str, fields: JsonObject) -> JsonObject:
         """Sends a request only if connected. A queued request would undo the newer state sent on reconnecting."""
@@ -566,23 +468,7 @@ class NetworkSync:
             self._resend_everything()  # Newer state may have overtaken this request.
         return await self._link.call(operation, fields)
 
-    async def _send(self, operation: str, **fields: object) -> JsonObject:
-        """Sends a request. A refusal is logged and does not prevent later requests."""
-        try:
-            return await self._link.call_now(operation, fields)
-        except LinkRefused as error:
-            self._report_refusal(operation, error)
-            return {}
-
-    def _report_refusal(self, operation: str, error: LinkRefused) -> None:
-        self._was_refused = True
-        log.warning("network.refused", operation=operation, why=str(error))
-
 
 def _until_fault(service_id: str, patches: Iterable[JsonObject]) -> Iterator[JsonObject]:
     with FaultBoundary(service_id):
         yield from patches
-
-
-def _network_ids(service: dispatcher.ServiceEndpoints | None) -> set[str]:
-    return {attachment.network_id for attachment in service.networks} if service is not None else set()

@@ -110,11 +110,11 @@ def cost(assigned: AssignedObjects, change: Callable[[AssignedObjects], Assignme
         sync = NetworkSync(cast("PacketLink", process), LocalNode("local", "198.18.0.1"), list)
         running = asyncio.create_task(sync.run())
         await asyncio.gather(*sync.apply(assigned, reconnect(assigned), confirm="first"))
-        await sync.applied()
+        await sync.confirmations.applied()
         process.received_bytes = 0
         with lines_run("orch_") as lines:
             await asyncio.gather(*sync.apply(assigned, change(assigned), confirm="second"))
-            await sync.applied()
+            await sync.confirmations.applied()
         running.cancel()
         return process.received_bytes, lines
 
@@ -146,7 +146,7 @@ def test_many_peers_arrive_in_small_steps(*, is_complete: bool) -> None:
         sync = NetworkSync(cast("PacketLink", process), LocalNode("local", "198.18.0.1"), list)
         running = asyncio.create_task(sync.run())
         await asyncio.gather(*sync.apply(assigned, delta, confirm="first"))
-        await sync.applied()
+        await sync.confirmations.applied()
         running.cancel()
 
     asyncio.run(asyncio.wait_for(scenario(), 20))
@@ -169,7 +169,7 @@ def test_a_service_that_is_removed_while_it_is_sent_leaves_no_routes() -> None:
     async def scenario() -> None:
         running = asyncio.create_task(sync.run())
         await asyncio.gather(*sync.apply(assigned, reconnect(assigned)))
-        await sync.applied()
+        await sync.confirmations.applied()
         running.cancel()
 
     with mock.patch.object(process, "call_now", remove_during_patch):

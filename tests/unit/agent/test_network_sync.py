@@ -245,7 +245,7 @@ def test_update_removes_a_service_from_a_network() -> None:
             for confirm in ("before", "after"):
                 link.sent.clear()
                 sync.apply(assigned, AssignmentDelta(services={"s1"}), confirm=confirm)
-                while await sync.applied() != confirm:
+                while await sync.confirmations.applied() != confirm:
                     pass
                 assigned.services["s1"] = service()
             sender.cancel()
@@ -259,7 +259,7 @@ def test_update_removes_a_service_from_a_network() -> None:
 async def _apply(sync: NetworkSync, assigned: AssignedObjects, delta: AssignmentDelta, confirm: str) -> None:
     """Applies a change and waits until it has been sent."""
     requests = sync.apply(assigned, delta, confirm=confirm)
-    while await sync.applied() != confirm:
+    while await sync.confirmations.applied() != confirm:
         pass
     await asyncio.gather(*requests)
 
@@ -330,7 +330,7 @@ def test_service_removed_during_a_sync_stays_removed() -> None:
         async with asyncio.timeout(20):
             sender = asyncio.create_task(sync.run())
             requests += sync.apply(assigned, AssignmentDelta(services={"s1"}), confirm="there")
-            while await sync.applied() != "gone":
+            while await sync.confirmations.applied() != "gone":
                 pass
             sender.cancel()
         return link.last(protocol.OP_SERVICES_KEEP)["ids"]  # type: ignore[no-any-return]
@@ -352,7 +352,7 @@ def test_routes_are_not_reported_before_the_first_assignments() -> None:
 
     async def scenario() -> None:
         sync, calls = NetworkSync(cast("PacketLink", RecordingLink()), LOCAL_NODE, list), asyncio.Queue[set[str]]()
-        sync.on_flushed = calls.put
+        sync.confirmations.on_flushed = calls.put
         running = asyncio.create_task(sync.run())
         sync.set_local_node(LOCAL_NODE)
         for _ in range(20):

@@ -158,7 +158,7 @@ def test_ports_that_exceed_a_packet_all_arrive(tmp_path: Path) -> None:
         await link.call("status")
         sync = NetworkSync(link, LOCAL_NODE, list)
         sync.apply(AssignedObjects(networks={"n": Network(id="n")}), AssignmentDelta())
-        await sync._set_ports({port.key: port for port in ports})
+        await sync._ports._set_ports({port.key: port for port in ports})
         assert received == json.loads(json.dumps(protocol.to_json(ports)))
 
     asyncio.run(with_link(Server(link.path, answer), link, scenario))

@@ -1,0 +1,91 @@
+"""Keeps the published ports of the network process in line with the assigned services."""
+
+from __future__ import annotations
+
+from msgspec import structs
+
+from orch_agent.assignments import AssignedObjects
+from orch_agent.errors import LinkRefused
+from orch_agent.faults import FaultBoundary
+from orch_agent.network.desired_state import (
+    LocalNode,
+    published_ports,
+    spanning_networks,
+)
+from orch_agent.network.port_conflicts import addresses_at
+from orch_agent.network.requests import NetworkRequests
+from orch_agent.network.sent_ports import Ports, SentPorts, key_fields
+from orch_agent.packet_client import JsonObject, PacketLink
+from orch_model.network.published_ports import is_interface_name
+from orch_network import protocol
+
+
+class PortSync:
+    """The node's published ports. If they are ``forwarded``, each is open on all of the node's addresses."""
+
+    def __init__(self, link: PacketLink, requests: NetworkRequests, *, forwarded: bool) -> None:
+        self._link = link
+        self._requests = requests
+        self.sent = SentPorts(forwarded=forwarded)
+        #: Once set, no service is meant to have any port.
+        self.are_closed = False
+
+    async def compare(self, present: JsonObject) -> None:
+        """Sends all ports again if they differ from the network process's digest."""
+        # They are set in one request, so a refused network must not keep all other ports closed.
+        ports = self.sent.effective(present.get("networks"))
+        if protocol.checksum(ports.values()) != present.get("ports"):
+            await self._set_ports(ports)
+
+    async def _set_ports(self, ports: Ports) -> None:
+        """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
+        try:
+            await self._link.call_now(protocol.OP_PORTS_SET, {"ports": protocol.to_json(list(ports.values()))})
+        except LinkRefused:  # the list is too large for a packet, or one of its items is refused
+            await self._requests.send(protocol.OP_PORTS_KEEP, ports=[*map(key_fields, ports)])
+            for port in ports.values():
+                await self._requests.send_about(port.network_id, protocol.OP_PORT_PATCH, port=protocol.to_json(port))
+
+    async def send(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> None:
+        """Brings a service's ports up to date."""
+        for operation, fields in self.changes(service_id, assigned, local_node):
+            if operation == protocol.OP_PORT_PATCH:
+                await self._requests.send_about(fields["port"]["network_id"], operation, **fields)
+            else:
+                await self._requests.send(operation, **fields)
+
+    def has_moved(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> bool:
+        """Returns whether an assigned service has ports on an interface, and they differ from those that were sent."""
+        if not any(is_interface_name(port.host_ip) for port in assigned.services[service_id].ports):
+            return False
+        return self._desired(service_id, assigned, local_node) != self.sent.by_service.get(service_id, {})
+
+    def changes(
+        self, service_id: str, assigned: AssignedObjects, local_node: LocalNode
+    ) -> list[tuple[str, JsonObject]]:
+        """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
+        desired = self._desired(service_id, assigned, local_node)
+        sent = self.sent.by_service.get(service_id, {})
+        closed = {port.published for key, port in sent.items() if key not in desired}
+        requests = []
+        if closed:
+            # A port that passes to another service is redirected first, so that it never closes.
+            for other_id, other in assigned.services.items():
+                if other_id != service_id and any(port.published_port in closed for port in other.ports):
+                    requests += self.sent.requests(other_id, self._desired(other_id, assigned, local_node))
+        return requests + self.sent.requests(service_id, desired)
+
+    def _desired(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> Ports:
+        """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
+        service = assigned.services.get(service_id)
+        if self.are_closed or service is None:
+            return {}
+        if service.ingress_network_id not in assigned.networks:
+            return {}
+        with FaultBoundary(service_id):
+            ports = published_ports(service, local_node, spanning_networks(service, assigned.networks, local_node))
+            at_addresses = (
+                structs.replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip)
+            )
+            return {port.key: port for port in at_addresses}
+        return {}
