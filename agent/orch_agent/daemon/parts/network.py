@@ -1,0 +1,101 @@
+"""Creates the components that work with the network process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from orch_agent.assignments import AssignedObjects
+from orch_agent.daemon.options import DaemonOptions
+from orch_agent.doctor.network_check import NetworkDoctor
+from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.host.membership import NodeMembership
+from orch_agent.ingress.installation import find_haproxy, refuse_rootless
+from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
+from orch_agent.ingress.service import Ingress
+from orch_agent.ingress.traffic import TrafficCounter
+from orch_agent.network.data_path import DataPath
+from orch_agent.network.desired_state import LocalNode
+from orch_agent.network.sync import NetworkSync
+from orch_agent.packet_client import PacketLink
+from orch_agent.worker.in_use import InUse
+from orch_network import protocol
+from orch_network.host.features import can_encrypt
+
+
+class NodeNetwork:
+    """The node's networks, its proxy and its data path to other nodes.
+
+    Args:
+        membership: the node's cluster membership.
+        options: the daemon's options.
+        link: the connection to the network process.
+        in_use: knows the tasks that need their network.
+        assigned: returns the node's assignments.
+        resend_description: tells the leader that the node's description has changed.
+    """
+
+    def __init__(
+        self,
+        membership: NodeMembership,
+        options: DaemonOptions,
+        link: PacketLink,
+        *,
+        in_use: InUse,
+        assigned: Callable[[], AssignedObjects],
+        resend_description: Callable[[], None],
+    ) -> None:
+        self.link = link
+        self._forwarding = options.forwarding
+        self._resend_description = resend_description
+        # A rootless node is behind NAT, which cannot carry overlay traffic.
+        self.data_path_address = "" if options.is_rootless else membership.data_path_address
+        if options.is_rootless:
+            local_node = LocalNode(membership.node_id)
+        else:
+            local_node = LocalNode.on_this_host(membership.node_id, self.data_path_address)
+        self.sync = NetworkSync(
+            link,
+            local_node,
+            lambda: [*in_use.attached_tasks(), *self.doctor.task_ids],
+            forwarded=options.is_rootless,
+        )
+        self.ingress = Ingress(
+            HaproxyProcess(
+                options.ingress_dir,
+                lambda run: link.call(protocol.OP_HAPROXY, {"run": run}),
+                HaproxyOptions(
+                    find=refuse_rootless if options.is_rootless else find_haproxy,
+                    local_clients=options.local_clients,
+                ),
+            ),
+            assigned,
+            self.sync.routes,
+        )
+        self.sync.confirmations.on_flushed = self.ingress.apply
+        self.traffic = TrafficCounter(self.ingress, assigned)
+        fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
+        self.data_path = DataPath(local_node, self.sync.peers, self._data_path_changed, fetch_key)
+        self.doctor: NetworkDoctor = NetworkDoctor(
+            link,
+            lambda: self.data_path.local_node,
+            assigned,
+            in_use.attached_tasks,
+            options.namespaces_dir,
+        )
+
+    async def connected(self) -> None:
+        """Sends the desired state after each connection to the network process. Raises `LinkLost`."""
+        await self.sync.set_forwarding(self._forwarding)
+        await self.sync.connected()
+
+    def _data_path_changed(self, local_node: LocalNode) -> None:
+        self.sync.set_local_node(local_node)
+        self._resend_description()
+
+    async def _data_path_key(self) -> bytes:
+        """Returns the node's public key, or the last known key if the network process does not respond."""
+        with suppress(LinkLost, LinkRefused):
+            response = await self.link.call(protocol.OP_KEY, timeout_s=5.0)
+            return bytes.fromhex(response["key"])
+        return self.data_path.local_node.key
