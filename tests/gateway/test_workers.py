@@ -190,6 +190,8 @@ def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> Non
         assert docker("exec", "-i", task, "cat", stdin="x" * 10**6).stdout == "x" * 10**6
         assert "shop_web" in docker("stats", "--no-stream").stdout
         assert "test:1" in docker("images").stdout
+        docker("volume", "create", "maybe-diverged")
+        assert "this node has no leader" in docker("volume", "rm", "maybe-diverged", ok=False).stderr
         docker("save", "-o", str(pair.folder / "test.tar"), "test:1")
         docker("load", "-i", str(pair.folder / "test.tar"))
         command = [str(docker.program), "events", "--since", since, "--until", "-1m", "--format", "{{.Action}}"]
@@ -203,6 +205,7 @@ def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> Non
     finally:
         pair.thaw(1, "manager")
         pair.recover()
+    wait_for(lambda: not docker("volume", "rm", "maybe-diverged", ok=False).status, "the removal with a leader")
 
 
 def test_docker_administers_the_cluster(pair: Playground) -> None:

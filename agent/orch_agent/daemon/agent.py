@@ -179,6 +179,7 @@ class Agent:
             lambda: self._stores.records.policy.teams,
             self._group.create_task,
             self._assigned_objects,
+            lambda: self.session_connected,
         )
         self._send_events_to(self.local_view.events)
         self._managers = ManagerQueue(membership.managers)
@@ -214,10 +215,9 @@ class Agent:
 
         def read() -> list[Capacity]:
             disks = read_disks(state_dir, self._options.ignored_disk)
+            pool = self._stores.volumes.pool
             for disk in disks:
-                disk.cannot_grow = disk.path == str(self._stores.volumes.pool.path) and bool(
-                    self._stores.volumes.pool.growth_problem
-                )
+                disk.cannot_grow = disk.path == str(pool.path) and bool(pool.growth_problem)
             return [*disks, read_memory(cgroups)]
 
         return ShortageMonitor(

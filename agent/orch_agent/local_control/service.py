@@ -18,9 +18,10 @@ from orch_agent.local_control.relay import relay_locally
 from orch_agent.local_control.scope import hide_other_stacks
 from orch_agent.local_control.view import LOCAL_KINDS, LocalView, needs_manager, public_object
 from orch_model.nodes import READ_ONLY_CALLS
+from orch_model.volumes.anonymous import creator_key
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
-from orch_proto.node_pb2 import LogLines, LogsCall, RelayCall, RelayOutput
+from orch_proto.node_pb2 import LogLines, LogsCall, RelayCall, RelayOutput, VolumeRemoveCall
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction, task_action
@@ -96,6 +97,7 @@ class LocalControlService:
             raise needs_manager("create a volume with driver options")
         request.call.client = current_call().caller.share
         if kind == "volume_remove":
+            _check_removal(view, request.call.volume_remove)
             request.call.volume_remove.is_local = True
         result = await view.calls.handle(request.call)
         if kind == "volume_list" and not result.HasField("error"):
@@ -180,3 +182,13 @@ async def _start_of(requests: AsyncIterator[Any]) -> Any:
 
 async def _refuse(_request: Any, _context: Any) -> NoReturn:
     raise needs_manager("serve the request")
+
+
+def _check_removal(view: LocalView, call: VolumeRemoveCall) -> None:
+    """A node that is cut off does not know whether its copy has been replaced, and has writes that no other has."""
+    if not view.has_leader() and not creator_key(call.name):
+        raise Unavailable(
+            f"cannot remove the volume {call.name}",
+            "this node has no leader, so it cannot tell whether the copy has data that no other has",
+            "try again when the node is connected",
+        )

@@ -53,6 +53,8 @@ class LocalView:
     spawn: Callable[[Any], object]
     #: Returns the current assignments.
     assigned: Callable[[], AssignedObjects]
+    #: Returns whether the node has a session with the leader.
+    has_leader: Callable[[], bool]
 
     def select(self, kind: types.ObjectKind.ValueType, filters: Sequence[Filter]) -> list[LocalObject]:
         """Returns the visible objects that match the filters, oldest first.
