@@ -271,7 +271,7 @@ def test_a_certificate_that_arrives_during_an_update_is_no_conflict(*, is_scaled
     async def scenario(world: World) -> None:
         await world.deploy(routed(HOST), wait_s=1)
         api, web = world.cluster.manager.control._objects, copy_of(world.cluster.store.all(Service)[0])
-        prepare = api._prepare_service
+        prepare = api._prepare_update
 
         async def slowly(*arguments: Any) -> Any:
             await asyncio.sleep(5)
@@ -279,7 +279,7 @@ def test_a_certificate_that_arrives_during_an_update_is_no_conflict(*, is_scaled
                 await api.scale(control.ScaleServicesRequest(scales=[control.ServiceScale(service=web.id, replicas=1)]))
             return await prepare(*arguments)
 
-        api._prepare_service = slowly  # type: ignore[method-assign, assignment]
+        api._prepare_update = slowly  # type: ignore[method-assign, assignment]
         web.spec.annotations.labels["team"] = "shop"
         request = control.UpdateRequest(kind=OBJECT_KIND_SERVICE, id=web.id, spec=control.Spec(service=web.spec))
         request.version_index = web.meta.version_index

@@ -39,6 +39,13 @@ def test_an_atomic_release_names_the_member_that_has_crashed(broken: str) -> Non
             failure = cluster.store.all(Stack)[0].history[0].atomic.failure
             assert failure.service == broken
             assert failure.task_id
+            await asyncio.sleep(60)
+            (problem,) = problems(cluster).values()  # nobody may have watched the deploy
+            assert (problem.summary, problem.cause.partition(":")[0]) == ("was rolled back from version 2", broken)
+            await cluster.apply(pod())
+            await cluster.apply(stack(member("web")))
+            await asyncio.sleep(60)
+            assert not problems(cluster)
 
     run(scenario())
 

@@ -15,7 +15,7 @@ from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
 from orch_model.backups.repositories import repository_of
 from orch_model.events import describe_event
-from orch_proto.backups_pb2 import BackupSettings, SavedBackup
+from orch_proto.backups_pb2 import BackupRecord, BackupSettings, SavedBackup
 from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EventsRequest, RemoveRequest, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
 from orch_proto.objects_pb2 import Volume
@@ -79,6 +79,19 @@ async def test_a_restore_keeps_what_it_replaces(cluster: SimulatedCluster) -> No
     assert copies(cluster, result.kept_as) == {"node2": (DIVERGED, [])}
     assert places(cluster) == ["node2"]
     assert tasks(cluster)[0].id != before.id
+
+
+@simulated
+async def test_a_backup_of_a_removed_volume_is_named_as_such(cluster: SimulatedCluster) -> None:
+    """The volume that has its name now may have had no backup yet."""
+    record = BackupRecord(id=repository_of("data"), kept_until_unix_ms=1800)
+    await cluster.store.update(lambda write: write.create(record), reason="test")
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="data")
+    with (
+        patch.object(BackupSteps, "list_backups", AsyncMock(return_value=[saved()])),
+        patch.object(restores, "settings_of", return_value=BackupSettings()),
+    ):
+        assert any("before that volume was removed" in each.warning for each in await outputs_of(cluster, request))
 
 
 @simulated

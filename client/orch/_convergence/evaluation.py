@@ -38,6 +38,8 @@ from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
+    FAILURE_REASON_LOST,
+    FAILURE_REASON_NODE_DOWN,
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
     TASK_STATE_RUNNING,
@@ -52,6 +54,7 @@ NONE_DOWN: Final[Mapping[str, Node]] = {}
 _NO_ELIGIBLE_NODE = "no active node meets its constraints"
 
 
+_LOSSES: Final = (FAILURE_REASON_LOST, FAILURE_REASON_NODE_DOWN)
 _BY_UPDATE: Final = {
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
     UpdateState.UPDATE_STATE_PAUSED: ServiceConvergence.PAUSED,
@@ -347,7 +350,9 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     slots = {slot_of(task) for task in waiting}
     # Failures of earlier versions are irrelevant.
     failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
-    if failed is not None:
+    # A task that went with its node does not explain why its replacement has none.
+    is_old_news = failed is not None and failed.status.reason in _LOSSES and any(map(is_unplaced, waiting))
+    if failed is not None and not is_old_news:
         why = _status_text(failed)
         return f"{short_name(failed)} {enum_word(TaskState, failed.status.state)}: {why}", failed.id
     task = max(waiting, key=_severity)

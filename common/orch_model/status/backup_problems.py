@@ -13,6 +13,7 @@ from orch_model.status.problem import ClusterProblem, Severity, duration, senten
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.policies import record_name, slot_patterns
 from orch_proto.backups_pb2 import BackupRecord
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from orch_support.text import first_few
 
 #: The key of the one problem for all backups that fail because of the target.
@@ -29,6 +30,11 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields the problems. During a pause, no backup is expected."""
     paused_since_ms = snapshot.info.cluster.backups_paused_since_unix_ms
     if paused_since_ms:
+        advice = "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them."
+        command = "orch backup resume"
+        if any(copy.state == VOLUME_COPY_STATE_LOST for copy in snapshot.info.left_behind_volumes):
+            advice = f"Some volumes are still lost. Restore them first, or give them up. {advice}"
+            command = "orch volume ls"
         yield ClusterProblem(
             "cluster/backups/paused",
             Severity.WARNING,
@@ -36,8 +42,8 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             "backups",
             "are paused, and so are the schedules of jobs and heartbeats to monitors",
             "the cluster was restored or given a target with backups, and another cluster may still use that target",
-            "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them.",
-            "orch backup resume",
+            advice,
+            command,
             since_unix_ms=paused_since_ms,
         )
     blocked = []

@@ -34,7 +34,7 @@ from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice, restored_name
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
-from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node, VolumeCopy
+from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node, Stack, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LOST
 from orch_support.text import counted
@@ -283,6 +283,8 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 stack=name,
             )
             continue
+        if undone := _undone_release(snapshot, stack):
+            yield undone
         if version.outcome != RELEASE_OUTCOME_FAILED:
             continue
         if is_rollback(version):  # undoing a rollback would bring back what the user has just given up
@@ -304,6 +306,30 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 caused_by=cause.key,
                 stack=name,
             )
+
+
+def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
+    """Returns the atomic release that the leader has just rolled back. Its deploy may not have waited to say so."""
+    if not stack.history or not stack.current.restored_version:
+        return None
+    failed = stack.history[0]
+    failure = failed.atomic.failure
+    is_recent = snapshot.now_unix_ms - failure.at_unix_ms < defaults.STATUS_ROLLBACK_MS
+    if not failed.atomic.HasField("failure") or failed.atomic.refusal or not is_recent:
+        return None
+    name = stack.annotations.name
+    return ClusterProblem(
+        f"stack/{name}/deploy",
+        _WARNING,
+        "stack",
+        name,
+        f"was rolled back from version {failed.number}",
+        ": ".join(filter(None, (failure.service, failure.reason))) or "its atomic deploy failed",
+        "Correct the stack file and deploy it again.",
+        f"orch stack history {quote(name)}",
+        since_unix_ms=failure.at_unix_ms,
+        stack=name,
+    )
 
 
 def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -78,13 +78,15 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
         if rest:
             summary += f", and requests to {first_few(rest, _NAMED_ROUTES)}"
         cause, advice, command = _deeper_reason(snapshot, service, worst) or _diagnose(snapshot, service, worst)
+        key = f"service/{name}/requests"
+        causes = _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
+        caused_by = next((each for each in causes if each in by_key and not _follows(each, key, by_key)), "")
+        has_outside_cause = bool(caused_by) and not caused_by.startswith(f"service/{name}/")
         repair = None
-        if _follows_release(service, worst):
+        if _follows_release(service, worst) and not has_outside_cause:
             advice += f" It began after an update, which `orch service rollback {quote(name)}` undoes."
             repair = Repair(RepairKind.ROLL_BACK_SERVICE, name)
         is_critical = worst.error_percent >= defaults.ROUTE_CRITICAL_PERCENT and not is_stopped(service)
-        causes = _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
-        key = f"service/{name}/requests"
         yield ClusterProblem(
             key,
             Severity.CRITICAL if is_critical else Severity.WARNING,
@@ -95,7 +97,7 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
             advice,
             command,
             since_unix_ms=min(route.since_unix_ms for route in service.failing_routes),
-            caused_by=next((each for each in causes if each in by_key and not _follows(each, key, by_key)), ""),
+            caused_by=caused_by,
             stack=stack,
             repair=repair,
         )

@@ -10,7 +10,7 @@ from orch_model.shortages import RESOURCES, is_full_disk, used_percent
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Consumer, Node, Shortage
-from orch_proto.types_pb2 import Capacity
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Capacity
 from orch_support.units import format_size_bytes
 
 
@@ -69,6 +69,16 @@ def shortage_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             for shortage in node.description.shortages:
                 if shortage.capacity.resource in RESOURCES:
                     yield _problem(node, snapshot.node_name(node.id), shortage)
+
+
+def disk_shortages_of(snapshot: Snapshot, stack: str) -> set[str]:
+    """Returns the keys of the shortages on the disks of the nodes where a stack's tasks use volumes."""
+    groups = (snapshot.groups.get(service.id, {}) for service in snapshot.services_by_stack.get(stack, ()))
+    tasks = (task for group in groups for task in group.values())
+    users = (task for task in tasks if any(mount.type == MOUNT_TYPE_VOLUME for mount in task.spec.container.mounts))
+    nodes = filter(None, (snapshot.nodes.get(task.node_id) for task in users))
+    shortages = ((node, each) for node in nodes for each in node.description.shortages)
+    return {_key(node, each) for node, each in shortages if each.capacity.resource != "memory"}
 
 
 def blocking_shortage(node: Node) -> str:

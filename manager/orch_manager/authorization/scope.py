@@ -157,8 +157,9 @@ class TeamScope:
             is_anonymous = request.call.HasField("volume_prune") or creator_key(request.call.volume_remove.name)
             if not is_anonymous or request.call.volume_prune.all:
                 why = "members of a team may remove only the anonymous volumes of its containers"
-                name = shlex.quote(request.call.volume_remove.name or "NAME")
-                advice = f"leave out -v of compose down or --all of prune, or have an admin run: orch volume rm {name}"
+                node = ["--node", request.node] if request.call.volume_remove.names_copy else []
+                command = shlex.join(["orch", "volume", "rm", *node, request.call.volume_remove.name or "NAME"])
+                advice = f"leave out -v of compose down or --all of prune, or have an admin run: {command}"
                 raise PermissionDenied("cannot remove named volumes", why, advice, denial=Denial.SCOPE)
         if request.call.HasField("volume_create"):
             call = request.call.volume_create

@@ -14,7 +14,7 @@ from orch_model.status.problems import find_problems
 from orch_model.status.request_problems import link_starved_checks, request_problems
 from orch_model.status.service_wording import rolled_back
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, FailingRoute, Service, Stack
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, FailingRoute, Service, Stack
 from orch_proto.types_pb2 import TASK_FINDING_THROTTLED
 from unit.status.snapshots import MINUTE, NOW, healthy
 
@@ -133,3 +133,18 @@ def test_a_sharer_is_not_blamed_for_the_rollback_of_its_pod() -> None:
     sharer.rolls_with_pod = True
     sharer.spec.task.container.namespaces.network = "service:proxy"
     assert rolled_back(snapshot, sharer, None).cause == "the new version of its pod with proxy failed"
+
+
+def test_a_recent_update_is_not_blamed_for_the_outage_of_a_database() -> None:
+    """Its rollback would undo a good release, and change nothing."""
+    snapshot = failing()
+    web = snapshot.services["s"]
+    web.previous.outcome = RELEASE_OUTCOME_SUCCEEDED
+    web.update_status.started_at_unix_ms = NOW - MINUTE
+    web.failing_routes[0].spec_versions.append(web.spec_version)
+    (alone,) = request_problems(snapshot)
+    assert "rollback" in alone.advice
+    outage = ClusterProblem("service/shop_db/volume", Severity.CRITICAL, "service", "shop_db", "", "", stack="shop")
+    (consequence,) = request_problems(snapshot, [outage])
+    assert "rollback" not in consequence.advice
+    assert consequence.repair is None

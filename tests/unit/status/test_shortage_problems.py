@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from orch._status import find_status
 from orch_model.bounds.check import violations
 from orch_model.shortages import hide_consumers
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, Consumer
-from orch_proto.types_pb2 import Capacity
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Consumer, Stack
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Capacity
 from unit.status.snapshots import healthy, only
 
 
@@ -75,3 +76,15 @@ def test_a_disk_keeps_its_key_when_another_recovers() -> None:
     (key,) = (each.key for each in find_problems(snapshot) if "/volumes" in each.cause)
     del shortages[0]
     assert only(snapshot).key == key
+
+
+def test_a_stack_is_not_well_while_the_disk_of_its_volume_is_full() -> None:
+    """Another node's disk is not its concern."""
+    snapshot = _filled_by()
+    snapshot.services["s"].stack_id = "k"
+    snapshot = replace(snapshot, stacks={"k": Stack(id="k", annotations={"name": "shop"})})
+    task = snapshot.tasks["t1"]
+    task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data")
+    assert not find_status(replace(snapshot), "shop")
+    task.node_id = "n2"
+    assert [each.name for each in find_status(replace(snapshot), "shop")] == ["node-2"]

@@ -208,6 +208,11 @@ class Holds:
                 )
             for volume in plan.subvolumes:
                 _record_subvolume(transaction, plan, volume)
+            # After a failover or an import, the last backup has data that is out of use. It must not stay the latest.
+            if plan.snapshot_id or (plan.is_import and not plan.backup_time_unix_ms):
+                for volume in plan.volumes:
+                    if stored := transaction.get(BackupRecord, repository_of(volume)):
+                        transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
 
         await self._write(plan, write)
 
@@ -223,9 +228,6 @@ def _record_subvolume(transaction: Transaction, plan: Plan, volume: str) -> None
         copy.standby.CopyFrom(plan.last_snapshot)
         copy.standby.node_id = plan.source
     transaction.update(copy)
-    # After a failover, the last backup may have writes that the volume has lost. It must not stay the latest.
-    if plan.snapshot_id and (stored := transaction.get(BackupRecord, repository_of(volume))):
-        transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
 
 
 def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:

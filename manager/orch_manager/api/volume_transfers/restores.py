@@ -98,7 +98,8 @@ class Restore(Transfer):
         """Returns the named volume's backups that the request allows, oldest first. There is at least one."""
         request = self._request
         destination = request.new_name or request.name
-        last = record_of(self._store, repository_of(request.name)).last
+        record = record_of(self._store, repository_of(request.name))
+        last = record.last
         listed = await self._list(settings, request.name)
         wanted, warnings = backups_until(listed, request.at_unix_ms, self._leader.registry.clock.unix_ms())
         await self._warn(*warnings)
@@ -117,6 +118,8 @@ class Restore(Transfer):
                 advice = "restore it with --as and a name that no team has; then export that volume, and import it"
                 raise NotFound(self._what, why, advice)
             await self._warn(f"volume {request.name}: {why}, so an earlier one is used")
+        if candidates and candidates[-1].time_unix_ms <= record.kept_until_unix_ms:
+            await self._warn(f"the backup of {request.name} is from before that volume was removed with its stack")
         if candidates:
             return candidates
         if later := self._owned(listed, destination):
