@@ -120,9 +120,8 @@ class StackParts:
             for name in names:
                 found = next(iter(self._reader.find(kind, name=name)), None)
                 if found is None or pruning.is_marked(found):
-                    advice = f"create it first: orch {label} create {name}" + (
-                        " FILE" if kind in (Secret, Config) else ""
-                    )
+                    content = " FILE" if kind in (Secret, Config) else ""
+                    advice = f"create it first: orch {label} create {name}{content}"
                     why = f"{label} {name} is declared external and does not exist"
                     route = route_with_secret(self._spec, name) if kind is Secret else ""
                     raise NotFound(self._what, why, advice, route=route)
