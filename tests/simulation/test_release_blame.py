@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from orch import Notice
 from orch_model.status.problem import Repair, RepairKind
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Stack
@@ -106,5 +107,24 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED
             assert not problems(cluster)
+
+    run(scenario())
+
+
+def test_a_container_like_a_failing_release_says_so() -> None:
+    """A user who opens a console expects the version that serves."""
+
+    async def scenario() -> None:
+        async with deployed(pod()) as cluster:
+            await asyncio.sleep(6)
+            notices: list[Notice] = []
+            connected = client(cluster)
+            connected.containers._connection.on_notice = notices.append
+            await connected.containers.like("shop_web")
+            assert not notices
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.apply(pod("shop_web"))
+            await connected.containers.like("shop_web")
+            assert "not stable yet" in notices[0].what
 
     run(scenario())

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from orch._connection.connection import Connection
+from orch._connection.notices import Notice
 from orch._connection.reconnect import repeating
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.like import spec_like
@@ -23,6 +24,7 @@ from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.standalone import publish_exposed_ports, random_name, read_standalone_spec
 from orch_model.network.features import NONE
 from orch_model.services.modes import is_standalone
+from orch_model.services.revisions import has_fallback
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Service, Task
@@ -121,6 +123,10 @@ class Containers:
             NotFound: there is no such service.
         """
         found = await Services(self._connection).get(service)
+        if has_fallback(found):
+            what = f"the container is like the new version of {found.spec.annotations.name}, which is not stable yet"
+            advice = f"for the stable version, first run: orch service rollback {found.spec.annotations.name}"
+            self._connection.on_notice(Notice(what, advice=advice, is_warning=True))
         spec = spec_like(found, overrides or container_spec(found.spec.task.container.image, command))
         suffix = random_name("-run")
         spec.annotations.name = (
