@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 from collections import Counter, deque
 from collections.abc import Collection, Hashable, Iterable
@@ -19,7 +20,7 @@ _LOG_BYTES_PER_ENTRY: Final = 64
 _SHORTEST_LOG_BYTES: Final = 16 * 1024
 #: The nodes that attach together all need the same renumbering, so few are kept.
 _RENUMBERINGS: Final = 4
-_DIGEST_BITS: Final = 256
+_DIGEST_BYTES: Final = 15
 _compress: Final = zstandard.ZstdCompressor(level=1).compress
 
 
@@ -250,7 +251,8 @@ class Topic:
         return self._renumberings[digest]
 
     def _digest(self) -> str:
-        return f"{self._hash_sum % (1 << _DIGEST_BITS):x}"
+        """It is short, because every batch has it."""
+        return base64.b64encode(hashlib.sha256(b"%x" % self._hash_sum).digest()[:_DIGEST_BYTES]).decode()
 
     def _encode(self, entries: Iterable[bytes], guarded: dict[str, bytes], *, after: int | None) -> _Encoded:
         guard_frames = self._frames(guarded.values(), after=self.version) if guarded else []
