@@ -331,8 +331,7 @@ def suitable_targets(
         copies = [copy_on(reader, each, info.node.id) for each in volumes]
         kept = next((copy for copy in copies if copy and must_keep(copy.state)), None)
         reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
-        is_wanted = not any(first_violated(constraints_of(task.spec), info.node) for task, _ in tasks)
-        if reason and is_wanted and info.node.id not in avoided:
+        if reason and info.node.id not in avoided and _meets_constraints(info.node, (task for task, _ in tasks)):
             # Shown before the nodes that a constraint excludes, which were never meant to have the volume.
             advice = f"activate {name} or bring it back (see orch node ls), or add a node"
             obstacles.append(_Rejection(-1, f"{name} is {reason}", advice))
@@ -363,6 +362,10 @@ def suitable_targets(
         )
     standbys = {(copy_on(reader, volume, source) or VolumeCopy()).standby.node_id for volume in volumes}
     return sorted((node_id for *_, node_id in sorted(found)), key=lambda node_id: node_id not in standbys)
+
+
+def _meets_constraints(node: Node, tasks: Iterable[Task]) -> bool:
+    return not any(first_violated(constraints_of(task.spec), node) for task in tasks)
 
 
 def check_default_target(reader: StoreReader, plan: Plan) -> None:
