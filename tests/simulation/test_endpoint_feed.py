@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -18,7 +19,7 @@ from orch_manager.dispatcher import feed, topics
 from orch_manager.dispatcher.endpoints import gets_traffic
 from orch_manager.state import task_states
 from orch_manager.state.routes import is_ingress
-from orch_proto.dispatcher_pb2 import ServiceEndpoints
+from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, ServiceEndpoints
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Service, Task
 from orch_rpc.batching import by_size
 from simulation.feed_rig import Reader, Rig, attached, network, node_id_of, service, task
@@ -235,3 +236,17 @@ def test_a_missed_version_ends_the_session() -> None:
         broken.apply(topic.since(1), ())
     assert not broken.digests()  # so its next session gets everything
     assert len(node.apply(topic.since(0), ()).peers) == 2
+
+
+@pytest.mark.parametrize(("is_known", "steps"), [(False, []), (True, [1])], ids=["unknown digest", "too many handles"])
+def test_a_renumbering_that_does_not_fit_ends_the_session(steps: list[int], *, is_known: bool) -> None:
+    """The node does not guess what the leader refers to, and asks for everything in its next session."""
+    topic, node = topics.Topic(1, frozenset()), EndpointTopics()
+    topic.set_peer("192.0.2.1", b"")
+    topic.commit()
+    node.apply(topic.since(None), ())
+    (digest,) = node.digests()
+    batch = EndpointBatch(topic=1, digest=digest if is_known else "other", renumbering=Renumbering(steps=steps))
+    with pytest.raises(AssignmentSequenceError, match="does not have the endpoints"):
+        node.apply([zstandard.compress(batch.SerializeToString())], (), is_complete=True)
+    assert not node.digests()
