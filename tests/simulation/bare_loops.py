@@ -63,10 +63,14 @@ class BareLoops:
     async def lead(self, leader_for_ms: Callable[[], int] = lambda: 0) -> None:
         """Runs new control loops until cancelled."""
         orchestrator = Orchestrator(ids=self.ids, leader_for_ms=leader_for_ms)
-        loops = (TimestampCorrector(self.clock), orchestrator, StackOutcomeRecorder(), Allocator())
+        allocator = Allocator()
+        loops = (TimestampCorrector(self.clock), orchestrator, StackOutcomeRecorder(), allocator)
         later = (Scheduler(), OrphanMarker(), TaskReaper(), RemovalLoop(), CertificateRotation())
         faults = Faults(self.store, self.clock)
-        await LoopRunner(self.store, loops + later, clock=self.clock, faults=faults, on_step=self.on_step).run()
+        runner = LoopRunner(
+            self.store, loops + later, clock=self.clock, faults=faults, finishes_first=allocator, on_step=self.on_step
+        )
+        await runner.run()
 
     async def obey(self) -> None:
         """Reports statuses for all nodes until cancelled."""

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.store.transaction import Transaction
-from orch_proto.objects_pb2 import Cluster, Config, Node
+from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
+from orch_proto.objects_pb2 import Cluster, Config, Node, Task
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from simulation import virtual_time
@@ -126,3 +126,20 @@ def test_a_real_manager_sends_and_logs_bytes_in_proportion_to_the_change() -> No
         assert phases["fail"]["sent_bytes"] / failures < 1000
         assert phases["fail"]["messages"] / failures < 6
         assert phases["join"]["messages"] / nodes < 3
+
+
+def test_a_large_deploy_places_tasks_while_it_creates_others() -> None:
+    """Only the tasks of its first step, and of those in which their network grows, need a second write."""
+
+    async def first_states() -> Counter[int]:
+        cluster = SimulatedCluster(1, nodes=3)
+        await cluster.start()
+        await asyncio.sleep(1)
+        with cluster.store.watch(Task, predicate=lambda event: event.old is None) as created:
+            await cluster.apply(stack(*(service(f"web{number}", 100) for number in range(4))))
+            await cluster.converge()
+            states = Counter(event.new.status.state for event in created.drain())
+        await cluster.finish()
+        return states
+
+    assert virtual_time.run(first_states())[task_states.ASSIGNED] >= 400 - 2 * STAGED_OBJECTS

@@ -114,6 +114,7 @@ class LeaderServices:
 
         requests = RequestJudge(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms)
         examiner = TaskExaminer(NodeCallClient(self._registry).ask)
+        allocator = Allocator()
         loops = (
             TimestampCorrector(self._clock),
             IdleScaler(self._registry.traffic, self._clock),
@@ -131,7 +132,7 @@ class LeaderServices:
                 self._registry.traffic.results, examiner.submit, self._clock, lambda: self._registry.liveness.period_ms
             ),
             StackOutcomeRecorder(),
-            Allocator(),
+            allocator,
             Scheduler(self._metrics.scheduled),
             OrphanMarker(),
             TaskReaper(),
@@ -144,6 +145,8 @@ class LeaderServices:
             loops,
             clock=self._clock,
             faults=faults,
+            # Otherwise the orchestrator fills every step of a large deploy, and no task gets a node until all exist.
+            finishes_first=allocator,
             on_step=self._metrics.step_duration.observe,
             on_backlog=self._registry.distributor.broadcaster.note_backlog,
         )
