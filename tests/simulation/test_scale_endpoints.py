@@ -130,6 +130,44 @@ def test_orders_gather_while_the_control_loops_have_a_backlog() -> None:
     run(scenario())
 
 
+def test_a_backlog_does_not_hold_back_the_news_of_a_dead_task() -> None:
+    """Nodes would keep sending it requests."""
+
+    async def scenario() -> None:
+        async with cluster(22, 2) as rig:
+            broadcaster = rig.registry.distributor.broadcaster
+            broadcaster.note_backlog(has_backlog=True)
+            await rig.create(*(task(WEB, 100 + number, node_id_of(number)) for number in range(2, 22)))
+            dead = task(WEB, 2, "").id
+            await rig.edit(Task, dead, lambda item: setattr(item.status, "state", task_states.FAILED))
+            await asyncio.sleep(0)
+            broadcaster.note_backlog(has_backlog=True)
+            await asyncio.sleep(0.5)
+            endpoints = rig.node(5).agent.assigned.services["web"].networks[0].endpoints
+            assert dead not in {endpoint.task_id for endpoint in endpoints}
+
+    run(scenario())
+
+
+def test_a_task_waits_only_for_the_endpoints_that_were_committed_before_it() -> None:
+    """Otherwise each node of a broadcast would publish a version, which all later nodes must be sent."""
+
+    async def scenario() -> None:
+        async with cluster(22, 2) as rig:
+            distributor, assignments = rig.registry.distributor, rig.node(5).session.assignments
+            distributor.broadcaster.note_backlog(has_backlog=True)
+            await rig.create(*(task(WEB, 100 + number, node_id_of(number)) for number in range(2, 22)))
+            await asyncio.sleep(0.1)
+            assert assignments.needs_publication
+            await distributor._catch_up()
+            await rig.edit(Service, "web", lambda item: item.spec.task.networks[0].aliases.append("www"))
+            assert not assignments.needs_publication
+            await rig.edit(Task, task(WEB, 105, "").id, lambda item: setattr(item.status, "message", "newer"))
+            assert assignments.needs_publication
+
+    run(scenario())
+
+
 def test_an_acknowledgement_that_may_wait_comes_with_the_endpoints() -> None:
     """If none follow, it comes alone."""
 

@@ -117,7 +117,7 @@ class Distributor:
         concerned, self._concerned = self._concerned, set()
         # More orders follow in a large change. They wait for the broadcast, which these nodes would get anyway.
         if len(concerned) > WAVE_SESSIONS:
-            self.broadcaster.request(concerned)
+            self.broadcaster.request(concerned, orders=len(concerned))
             return
         self.broadcaster.request()
         for node_id in concerned:
@@ -172,6 +172,8 @@ class Distributor:
                 self._wake(task.node_id)  # it replaces a failed task
         if changes_endpoints(old, new):
             self.feed.task_changed(task)
+        if old is not None and gets_traffic(old) and not gets_traffic(task):
+            self.broadcaster.end_hold()
         if _is_draining(new) and not _is_draining(old):
             self._start_drain(task, had_traffic=old is not None and gets_traffic(old))
         elif new is not None and old is not None and old.desired_state < new.desired_state == task_states.REMOVE:
@@ -193,6 +195,7 @@ class Distributor:
                 self._observe_all(self._watch.drain(EVENTS_PER_TURN))
             await self.feed.catch_up()
             if self._watch is None or not self._watch.queued:
+                self.feed.published_index = self.store.index
                 return
             await asyncio.sleep(0)
 
@@ -218,9 +221,10 @@ class Distributor:
     async def take_assignments(self, session: AgentSession) -> list[ManagerMessage]:
         """Returns the parts of a session's next assignment set, if it has news."""
         assignments = session.assignments
-        if assignments.needs_all_endpoints:
+        if assignments.has_tasks:
             async with self._building:
-                await self._catch_up()
+                if assignments.needs_publication:
+                    await self._catch_up()
         session.assignments_dirty = False
         if session.end_reason is not None:
             return []
