@@ -8,15 +8,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
 from orch_rpc.batching import by_size
 from orch_support.clock import now_unix_ms
+from orch_support.waiting import wait_for_event, wait_until
 
 _T = TypeVar("_T")
+#: While this many tasks are starting, batches are this far apart.
+BURST_TASKS: Final = 8
+_BURST_INTERVAL_S: Final = 0.25
+#: READY is not among them, because a task can wait there for the leader.
+_STARTING_STATES: Final = {types.TASK_STATE_ACCEPTED, types.TASK_STATE_PREPARING, types.TASK_STATE_STARTING}
 
 
 class StatusReporter:
@@ -27,6 +33,9 @@ class StatusReporter:
 
     A batch that only has running tasks is the exception. Nothing waits for it, so the leader may acknowledge it with
     the endpoints that follow from it, which saves a message.
+
+    Each batch costs the cluster a commit, a step of the control loops and a broadcast, however few statuses it has. So
+    during a burst of starts, the reporter waits a moment for further statuses.
     """
 
     def __init__(self) -> None:
@@ -37,12 +46,19 @@ class StatusReporter:
         self._batch = 0
         self._ack_may_wait = False
         self._changed = asyncio.Event()
+        self._starting: set[str] = set()
+        #: When the next batch of a burst is due, in the event loop's time.
+        self._burst_due_s = 0.0
         #: Called with the IDs of the tasks whose final status the leader has acknowledged.
         self.on_final_acknowledged: Callable[[Collection[str]], None] = lambda _task_ids: None
 
     def report(self, task_id: str, status: types.TaskStatus) -> None:
         """Queues a status."""
         self._queued[task_id] = _shortened(status)
+        if status.state in _STARTING_STATES:
+            self._starting.add(task_id)
+        else:
+            self._starting.discard(task_id)
         self._changed.set()
 
     def report_replacement(self, replacement: dispatcher.Replacement) -> None:
@@ -54,6 +70,7 @@ class StatusReporter:
         """Drops the queued updates of a task that the leader no longer tracks."""
         for updates in (self._queued, self._in_flight, self._replacements, self._replacements_in_flight):
             updates.pop(task_id, None)
+        self._starting.discard(task_id)
 
     def is_acknowledged(self, task_id: str) -> bool:
         """Returns whether the leader has acknowledged the task's latest status."""
@@ -79,9 +96,7 @@ class StatusReporter:
 
     async def next_batch(self) -> dispatcher.StatusBatch:
         """Waits until updates are queued and no batch is in flight, then returns the next batch."""
-        while not self._may_send():
-            self._changed.clear()
-            await self._changed.wait()
+        await self._until_batch_due()
         self._batch += 1
         replacements = _first_batch(
             self._replacements.values(), lambda item: item.ByteSize() + self._size_of(item.replaces)
@@ -110,6 +125,16 @@ class StatusReporter:
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
             replacements=by_id.values(),
         )
+
+    async def _until_batch_due(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            await wait_until(self._may_send, self._changed)
+            if len(self._starting) < BURST_TASKS or loop.time() >= self._burst_due_s:
+                break
+            self._changed.clear()
+            await wait_for_event(self._changed, self._burst_due_s - loop.time())
+        self._burst_due_s = loop.time() + _BURST_INTERVAL_S
 
     def _may_send(self) -> bool:
         has_updates = bool(self._queued or self._replacements)

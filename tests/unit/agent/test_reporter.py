@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from orch_agent.worker.reporter import StatusReporter
+from orch_agent.worker.reporter import BURST_TASKS, StatusReporter
 from orch_proto import types_pb2 as types
+from simulation import virtual_time
 
 
 def status(state: types.TaskState.ValueType) -> types.TaskStatus:
@@ -104,3 +105,29 @@ def test_long_errors_arrive_in_bounded_batches() -> None:
             reporter.acknowledged(batch.batch)
 
     asyncio.run(scenario())
+
+
+def test_a_burst_of_starts_is_reported_in_few_batches() -> None:
+    """Its progress is still reported, and its last statuses do not wait."""
+
+    async def scenario() -> None:
+        reporter = StatusReporter()
+        batches = []
+
+        async def send() -> None:
+            while True:
+                batches.append(await reporter.next_batch())
+                reporter.acknowledged(batches[-1].batch)
+
+        sender = asyncio.create_task(send())
+        task_ids = [f"task{number}" for number in range(100)]
+        for task_id in task_ids:
+            reporter.report(task_id, status(types.TASK_STATE_STARTING))
+        for task_id in task_ids:
+            reporter.report(task_id, status(types.TASK_STATE_RUNNING))
+            await asyncio.sleep(0.01)
+        sender.cancel()
+        assert all(map(reporter.is_acknowledged, task_ids))
+        assert len(batches) == 4 + BURST_TASKS
+
+    virtual_time.run(scenario())
