@@ -1,6 +1,6 @@
 """Rebuilds a manager's state and identity from a backup, whichever engine it came from.
 
-The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, tokens, services,
+The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, services,
 secrets and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former
 managers become workers until they are promoted again. After the loss of all hosts, a new node replaces all of them.
 """
@@ -16,7 +16,7 @@ from pathlib import Path
 from orch_consensus.engine import Member, term_after_restore
 from orch_manager import engines
 from orch_manager.backups.restored_state import pause_backups, remove_nodes
-from orch_manager.ca.roots import issue_to_node, trusted_roots
+from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
 from orch_manager.state.autolock import current_key
 from orch_manager.state.volume_copies import SUPERSEDED, diverged_state
@@ -73,6 +73,7 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
     cluster.ClearField("page_sessions")  # some may have been ended since
+    rotate_tokens(cluster.root_ca, worker=True, manager=True)  # they may have leaked, and been rotated since
     for item in items:
         if isinstance(item, VolumeCopy):
             item.is_leased = False  # the original cluster may still renew the lease, or have lifted the fence

@@ -23,8 +23,10 @@ from gateway.clients import DockerCli
 from orch_consensus.keys import Keyring
 from orch_manager.restore import restore
 from orch_manager.state.autolock import parse_key
+from orch_manager.store.snapshot import read_snapshot
 from orch_playground import etcd
 from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END
+from orch_proto.objects_pb2 import Cluster
 from orch_rpc.backups import read_backup
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -352,7 +354,8 @@ def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busy
     backup = tmp_path / "backup"
     bare.orch("cluster", "backup", str(backup))
     with backup.open("rb") as stream:
-        root = restore(read_backup(stream), 0).cluster.root_ca
+        _, items = read_snapshot(io.BytesIO(read_backup(stream).data))
+    (root,) = [item.root_ca for item in items if isinstance(item, Cluster)]
     texts = (secret, config, variable, root.join_tokens.worker, root.join_tokens.manager)
     stored = [*(text.encode() for text in texts), root.key_pem.splitlines()[2], parse_key(unlock_key)]
     assert all(value in backup.read_bytes() for value in stored), "the search finds what is in clear text"

@@ -155,3 +155,12 @@ def test_all_data_is_lost_with_all_nodes() -> None:
     assert sorted(copies) == [("data", LOST), ("new", LOST)]
     assert [item.description.hostname for item in restored.objects if isinstance(item, Node)] == ["spare"]
     assert {each.node_id for each in restored.cluster.removed_nodes} == {"one", "two"}
+
+
+def test_a_restore_replaces_the_join_tokens() -> None:
+    """They may have leaked, and been rotated after the backup."""
+    state = sample_state()
+    state.all(Cluster)[0].root_ca.join_tokens.manager = "m"
+    (cluster,) = [item for item in restore(sample_backup(state), NOW_MS).objects if isinstance(item, Cluster)]
+    tokens = cluster.root_ca.join_tokens
+    assert {tokens.worker, tokens.manager}.isdisjoint({"w", "m", ""})

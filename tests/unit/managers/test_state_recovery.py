@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import orch
 from orch_consensus.errors import StateLocked
 from orch_manager.state.autolock import parse_key
 from orch_proto import control_pb2 as control
@@ -20,6 +21,7 @@ from orch_raft.storage import check_unlock_key, is_locked
 from orch_rpc.backups import read_backup
 from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import InvalidArgument
+from orch_rpc.tokens import parse_token
 from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, raises_with, until
 from unit.managers.operations import make_backup, restore, unlock_key
 
@@ -50,6 +52,9 @@ def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
             info = await new.info()
             assert [member.node_id for member in info.members] == [source_node_id]
             await new.write("after")
+            async with orch.connect(f"unix://{new.socket}") as client:
+                tokens = await client.cluster.join_tokens()
+            cluster.trust.root_ca.join_tokens.manager = parse_token(tokens.manager).secret
             await cluster.join(new)
             await cluster.voters(2)
             assert await cluster.nodes[1].names() == {"kept", "after"}

@@ -37,7 +37,8 @@ Nodes that know this address reconnect automatically, unless the root CA was rot
 On each node that does not, and on new hosts, run the command from: orch cluster token worker
 Do not leave first: tasks keep running if a node rejoins within {defaults.RESTORED_NODE_GRACE_MS // 60_000} minutes.
 Remove the nodes that are gone, to replace their tasks now and free their names: orch node rm --force ID
-Former managers are workers until promoted.
+Former managers are workers until promoted. The join tokens are new.
+Nodes that were removed after the backup can connect again. Remove them again: orch node ls, orch node rm --force ID
 {_FORGOTTEN}
 Users who were removed after the backup are valid again. Remove them again: orch cluster user ls, orch cluster user rm
 Certificates that users got after the backup are not valid. Issue new ones: orch cluster user add
