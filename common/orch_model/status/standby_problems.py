@@ -116,6 +116,14 @@ def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem
     standby = copy.standby
     failure = standby.failure
     source = snapshot.node_name(copy.node_id)
+    if copy.is_unconfirmed and not standby.snapshot_id:
+        command = f"orch volume create --node {quote(source)} {quote(copy.volume)}"
+        return replace(
+            about,
+            summary="has no standby",
+            cause=f"its copy was found on {source}, and no task has started with it since",
+            advice=f"If that is its data, confirm it: `{command}`.",
+        )
     if not standby.snapshot_id:
         cause = f"{source} is down" if copy.node_id in snapshot.down else "no other node has received a snapshot yet"
         return replace(

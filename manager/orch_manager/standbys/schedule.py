@@ -61,6 +61,8 @@ def due_ms(reader: StoreReader, copy: VolumeCopy, now_ms: int, lead_ms: int) -> 
     period_ms = policies_of(reader, copy.volume).standby_ms
     if not period_ms or not copy.is_subvolume or not is_available(reader, copy):
         return None
+    if copy.is_unconfirmed:
+        return None  # a node's word alone must not fill another's pool, or supply the data for a failover
     standby = copy.standby
     if not has_standby(reader, copy) or standby.HasField("failure"):
         return now_ms

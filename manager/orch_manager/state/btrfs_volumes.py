@@ -29,6 +29,8 @@ def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
     """Returns whether a current copy is a subvolume and should be a plain directory, or the reverse."""
     if known_state(copy) != CURRENT or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
         return False
+    if copy.is_unconfirmed:
+        return False  # a conversion would confirm it, and its node can report either form
     if copy.is_subvolume and cluster_of(reader).backups_paused_since_unix_ms:
         return False  # a restored state may be older than the key
     # The volume of a removed stack has no record. It keeps its form, which the next deploy probably wants again.

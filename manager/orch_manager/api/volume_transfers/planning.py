@@ -372,8 +372,8 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
     """Checks the node of an import whose user named none. A compromised worker can claim to have a copy.
 
     Raises:
-        FailedPrecondition: its copy is unconfirmed, or the constraints of all services that mount the volume exclude
-            it, in each revision.
+        FailedPrecondition: its copy is unconfirmed or not on record, or the constraints of all services that mount
+            the volume exclude it, in each revision.
     """
     node = reader.get(Node, plan.target) or Node()
     tasks = list(_future_users(reader, plan.volumes))
@@ -381,8 +381,8 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
     if tasks and all(first_violated(constraints_of(task.spec), node) for task in revisions):
         why = f"its copy is on {node_name(reader, plan.target)}, where {tasks[0].service_name} may not run"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
-    copies = (copy_on(reader, volume, plan.target) or VolumeCopy() for volume in plan.volumes)
-    if any(copy.is_unconfirmed and copy.state == CURRENT for copy in copies):
+    copies = list(filter(None, (copy_on(reader, volume, plan.target) for volume in plan.volumes)))
+    if not copies or any(copy.is_unconfirmed for copy in copies):
         why = f"its copy was found on {node_name(reader, plan.target)}, and no task has started with it since"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
 

@@ -52,7 +52,7 @@ class Restore(Transfer):
             await self._check_new_name()
         self._streams.say(f"Reading the backups of {request.name}")
         backups = await self._choose_backups(settings)
-        source = await self._source(list(backups), target)
+        source = "" if request.new_name else await self._source(list(backups), target)
         volumes = await self._volumes_beside(list(backups), source)
         targets = [target] if target else await self._targets(volumes, source)
         force = not request.new_name

@@ -1,0 +1,90 @@
+"""A compromised worker can list any volume. That alone gets it no data, no password and no room on other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from orch_manager.api.volume_transfers import conversions
+from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.state.volume_copies import record_created, record_found
+from orch_proto.backups_pb2 import SavedBackup
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.node_pb2 import LocalVolume
+from orch_rpc.errors import FailedPrecondition
+from simulation.backup_rig import Nodes, Rig, with_target
+from simulation.client_rig import client
+from simulation.cluster import SimulatedCluster
+from simulation.standby_rig import Pools, with_pools
+from simulation.volume_rig import database
+
+SLOTS, CLAIMED = "shop_data-{{.Task.Slot}}", "shop_data-2"
+
+
+async def claim(cluster: SimulatedCluster, volume: LocalVolume) -> None:
+    cluster.agents[1].volumes.volumes.append(volume)
+    await cluster.store.update(partial(record_found, node_id="node1", found=volume), reason="test")
+
+
+async def restore(rig: Rig, name: str, *, new_name: str = "", target: str = "") -> list[str]:
+    """Returns the nodes that have got the backup."""
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, new_name=new_name, target=target)
+    rig.repositories[f"volumes/{name}"] = [SavedBackup(id="1", time_unix_ms=1000)]
+    api = rig.control._transfers
+    streams = Nodes(api.registry, api.broker)
+    outputs = streams.run(api.transfer(streams, request).run(None))
+    return [output.transferred.target async for output in outputs if output.HasField("transferred")]
+
+
+@with_target
+async def test_a_claim_that_is_not_on_record_gets_no_restore(rig: Rig) -> None:
+    """The node lists the name only when the restore asks for it. A person can still choose that node."""
+    await rig.set_target()
+    rig.cluster.agents[1].volumes.volumes.add(name="removed", is_empty=True)
+    with pytest.raises(FailedPrecondition, match="--node"):
+        await restore(rig, "removed")
+    assert await restore(rig, "removed", target="node1") == ["node1"]
+
+
+@with_target
+async def test_a_claim_of_an_empty_copy_gets_no_restore(rig: Rig) -> None:
+    """A deploy records such a copy of an external volume."""
+    await rig.set_target()
+    await claim(rig.cluster, LocalVolume(name="external", is_empty=True))
+    with pytest.raises(FailedPrecondition, match="--node"):
+        await restore(rig, "external")
+
+
+@with_target
+async def test_a_claim_of_the_new_name_gets_no_restore(rig: Rig) -> None:
+    """The node learns the name when it is asked whether that is free, and lists it from then on."""
+    await rig.set_target()
+    with patch.object(Transfer, "_holders", AsyncMock(side_effect=[[], ["node1"]])):
+        assert await restore(rig, "shop_data", new_name="trial") == ["node0"]
+
+
+@with_target
+async def test_no_conversion_confirms_a_claim(rig: Rig) -> None:
+    """The node lists the copy in the form that its policy does not ask for."""
+    await rig.protect(database(volume=SLOTS, on="node2"))
+    with patch.object(conversions, "TransferStreams", Nodes):
+        await claim(rig.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+        await asyncio.sleep(120)
+    assert not [call for node, call in rig.calls if node == "node1" and CLAIMED in str(call)]
+
+
+@with_pools
+async def test_a_claim_gets_no_standby(pools: Pools) -> None:
+    """It could fill the pool of another node, and a failover would give its data to the users. The status says why."""
+    cluster = pools.cluster
+    await pools.deploy(database(volume=SLOTS), wait_s=0)
+    await claim(cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+    await asyncio.sleep(10)
+    assert not pools.holders(CLAIMED)
+    assert f"orch volume create --node node1 {CLAIMED}" in str(await client(cluster).cluster.status())
+    await cluster.store.update(partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True), reason="test")
+    await asyncio.sleep(10)
+    assert pools.standby(CLAIMED).snapshot_id
