@@ -9,6 +9,7 @@ import tempfile
 from base64 import b64decode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -110,13 +111,16 @@ def test_etcd_prefix(release: Release, tmp_path: Path) -> None:
 
 
 def test_backup(release: Release, tmp_path: Path) -> None:
-    """A restore has the recorded objects, apart from the roles of nodes, and a CA that the nodes trust."""
+    """A restore has the recorded objects, apart from roles and join tokens, and a CA that the nodes trust."""
     with (release.directory / "cluster.backup").open("rb") as file:
         restored = restore.restore(read_backup(file), release.expected["unix_ms"])
     asyncio.run(restore.write(restored, tmp_path / "restored", "", DatastoreSpec(), overwrite=False))
     found = asyncio.run(stored_objects(release, tmp_path / "restored"))
     nodes = {key: {"description": node["description"]} for key, node in release.expected["objects"]["Node"].items()}
-    assert_same_objects({**release.expected["objects"], "Node": nodes}, found)
+    clusters = deepcopy(release.expected["objects"]["Cluster"])
+    tokens = restored.cluster.root_ca.join_tokens
+    clusters[restored.cluster.id]["root_ca"]["join_tokens"] = {"worker": tokens.worker, "manager": tokens.manager}
+    assert_same_objects({**release.expected["objects"], "Node": nodes, "Cluster": clusters}, found)
     worker = IdentityStore(release.unpack("node-2", tmp_path) / "state").load()
     assert worker is not None
     assert is_issued_by(restored.identity.certificate_pem, [worker.roots_pem])
