@@ -205,7 +205,7 @@ class BackupRecord(_message.Message):
     """From then on, the last backup is twice as old as promised. 0 if none is due."""
     pruned_at_unix_ms: _builtins.int
     kept_until_unix_ms: _builtins.int
-    """The volume was deleted with its stack at this time. Retention forgets no backup up to it."""
+    """A volume with this name was last removed at this time. Retention forgets no backup up to it."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property

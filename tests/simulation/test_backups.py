@@ -16,6 +16,7 @@ from orch_manager.state import task_states
 from orch_manager.state.backups import settings_of
 from orch_manager.state.census import Census
 from orch_manager.state.volume_copies import record_created, record_found, record_restored
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
 from orch_proto.backups_pb2 import (
     BackupCall,
@@ -32,6 +33,7 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.backup_rig import DATA, Nodes, Rig, with_target
+from simulation.client_rig import client, virtual_clocks  # noqa: F401 -- a fixture
 from simulation.node_rig import DOWN_S
 from simulation.notification_rig import GOOD, Outside
 from simulation.team_rig import call_as
@@ -379,3 +381,28 @@ async def test_a_command_says_that_it_waits_for_another_backup(rig: Rig) -> None
     first, second = await asyncio.gather(messages(), messages())
     assert not first
     assert "Waiting for" in second
+
+
+@with_target
+async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(rig: Rig) -> None:
+    """Its own is due at once, however the old one was removed. Retention spares the old backups."""
+    user, db = client(rig.cluster), database(volume="shop_data", on="node2")
+    db.task.container.mounts[0].volume.labels[NAMESPACE_LABEL] = "shop"
+    rig.cluster.agents[2].volumes.volumes.add(name="shop_data", labels={NAMESPACE_LABEL: "shop"})
+    await rig.protect(db)
+    for with_stack in (True, False):
+        old = rig.record().last
+        await user.stacks.remove("shop", wait=False)
+        await asyncio.sleep(20)
+        if with_stack:
+            assert await user.stacks.remove_volumes("shop", await user.stacks.volumes("shop"))
+        else:
+            await user.volumes.remove("shop_data")
+        await asyncio.sleep(5)
+        assert rig.record().last == old
+        rig.endless = {DATA: 1}
+        await rig.protect(db)
+        assert [each.last_backup_unix_ms for each in await user.volumes.list()] == [0]
+        rig.endless = {}
+        await asyncio.sleep(10)
+        assert old.time_unix_ms <= rig.record().kept_until_unix_ms < rig.record().last.time_unix_ms

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from orch_manager.api.volume_transfers import planning, restores
+from orch_manager.backups import records
 from orch_manager.backups.steps import BackupSteps
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
@@ -20,7 +22,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EventsRequest, RemoveRequ
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
 from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
-from orch_rpc.errors import AlreadyExists, NotFound
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from simulation.agents import Behaviour
 from simulation.backup_rig import Nodes
 from simulation.cluster import SimulatedCluster
@@ -82,11 +84,18 @@ async def test_a_restore_keeps_what_it_replaces(cluster: SimulatedCluster) -> No
 
 
 @simulated
-async def test_a_backup_of_a_removed_volume_is_named_as_such(cluster: SimulatedCluster) -> None:
-    """The volume that has its name now may have had no backup yet."""
-    record = BackupRecord(id=repository_of("data"), kept_until_unix_ms=1800)
-    await cluster.store.update(lambda write: write.create(record), reason="test")
-    request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="data")
+async def test_a_backup_of_a_removed_volume_replaces_a_new_one_only_on_request(cluster: SimulatedCluster) -> None:
+    """That also holds for another volume of the group. A volume that has no successor simply comes back."""
+    for name in ("data", "gone"):
+        record = BackupRecord(id=repository_of(name), kept_until_unix_ms=1800)
+        await cluster.store.update(partial(records.put, record=record), reason="test")
+    for name in PAIR:
+        with pytest.raises(FailedPrecondition, match="--at 1970-01-01T00:00:01Z"):
+            await restore(cluster, [saved(each, group=PAIR) for each in PAIR], name)
+    assert await restore(cluster, [saved("gone")], "gone")
+    assert await restore(cluster, [saved()], new_name="trial")
+    assert await restore(cluster, [saved(), saved(time_ms=2000)])
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="data", at_unix_ms=1000)
     with (
         patch.object(BackupSteps, "list_backups", AsyncMock(return_value=[saved()])),
         patch.object(restores, "settings_of", return_value=BackupSettings()),

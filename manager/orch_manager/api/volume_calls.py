@@ -16,6 +16,7 @@ from orch_manager.admission.volume_policies import write_policy_labels
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.api.volume_listing import complete_listing, describe, list_lost
+from orch_manager.backups.records import record_removal
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
@@ -29,7 +30,6 @@ from orch_manager.state.volume_copies import (
     OUT_OF_USE,
     copies_of,
     copy_on,
-    forget,
     has_usable_copy,
     held_copies,
     kept_copies,
@@ -60,7 +60,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PolicyRefusal
 
-_REMOVALS_PER_WRITE: Final = 200
+_REMOVALS_PER_WRITE: Final = 100  # each may also change the record of its backups
 #: Compose gives this label to a container that takes over the anonymous volumes of another, by their names.
 _COMPOSE_REPLACEMENT: Final = "com.docker.compose.replace"
 
@@ -299,7 +299,8 @@ class VolumeCalls:
         with translate_errors("cannot record the removal of a volume"):
             for node_id, names in by_node.items():
                 for first in range(0, len(names), _REMOVALS_PER_WRITE):
-                    write = partial(forget, node_id=node_id, volumes=names[first : first + _REMOVALS_PER_WRITE])
+                    batch = names[first : first + _REMOVALS_PER_WRITE]
+                    write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
             for name in sorted({name for names in by_node.values() for name in names}):
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):

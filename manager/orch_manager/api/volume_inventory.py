@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from orch_manager.backups.records import record_removal
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
@@ -32,7 +33,7 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("volumes")
-_CHANGES_PER_WRITE: Final = 200
+_CHANGES_PER_WRITE: Final = 100  # each may also change the record of its backups
 #: By then, a node that has attached has usually stopped its forgotten containers and turned their files into volumes.
 _SETTLE_S: Final = 60.0
 
@@ -196,4 +197,4 @@ def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | V
             if is_refused or change.name not in in_use:
                 volume_copies.record_found(transaction, node_id, change)
         elif change.volume not in in_use and transaction.get(VolumeCopy, change.id) == change:
-            transaction.delete(VolumeCopy, change.id)
+            record_removal(transaction, node_id, [change.volume])

@@ -9,12 +9,13 @@ from orch_manager.backups.groups import usable_copies
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import policy_of, settings_of
 from orch_manager.state.owners import owner_by_name
+from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, forget
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, volume_of
-from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, BackupSettings
+from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, BackupSettings, SavedBackup
 from orch_proto.objects_pb2 import Volume, VolumeCopy
 from orch_rpc.errors import FailedPrecondition
 
@@ -31,6 +32,27 @@ def put(transaction: Transaction, record: BackupRecord) -> None:
         transaction.create(record)
     elif stored != record:
         transaction.update(record)
+
+
+def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
+    """Forgets deleted copies. Where that ends a volume, it sets its backups apart from those of a later namesake."""
+    for volume in volumes:
+        forget(transaction, node_id, [volume])
+        if transaction.get(BackupRecord, repository_of(volume)) and not volume_exists(transaction, volume):
+            record = record_of(transaction, repository_of(volume))
+            times_ms = (transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
+            record.kept_until_unix_ms = max(times_ms)
+            put(transaction, record)
+
+
+def volume_exists(reader: StoreReader, volume: str) -> bool:
+    """Returns whether a volume has data in use, or has lost it."""
+    return any(copy.state in (CURRENT, LOST) for copy in copies_of(reader, volume))
+
+
+def predates_removal(reader: StoreReader, backup: SavedBackup, now_ms: int) -> bool:
+    """Returns whether a backup is of a removed volume. A removal in the future was timed by a wrong clock."""
+    return 0 < backup.time_unix_ms <= record_of(reader, backup.repository).kept_until_unix_ms <= now_ms
 
 
 def require_settings(reader: StoreReader, what: str) -> BackupSettings:
@@ -112,6 +134,8 @@ def _planned(reader: StoreReader, repository: str, now_ms: int) -> BackupRecord 
     volume = volume_of(repository)
     if volume and policy is not None and record.last.team != owner_by_name(reader, Volume, volume):
         record.ClearField("last")  # the new owner cannot restore it
+    if predates_removal(reader, record.last, now_ms) and volume_exists(reader, volume):
+        record.ClearField("last")  # the new volume has only the name in common with it
     has_backups = record.HasField("last") or record.kept_until_unix_ms
     if policy is None and not has_backups and not record.HasField("damage"):
         return None

@@ -11,9 +11,6 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.store import Store
-from orch_manager.store.transaction import Transaction
-from orch_model.backups.repositories import repository_of
-from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import NodeResponse, RemoveStackVolumeRequest, StackVolume, StackVolumesResponse
 from orch_proto.node_pb2 import NodeCall, VolumeListCall, VolumeRemoveCall
 from orch_proto.objects_pb2 import Node, Service, Stack
@@ -43,10 +40,6 @@ class StackVolumeApi:
         what = f"cannot remove the volume {name}"
         listing, _ = await self._ask_nodes(name)
         copies = await self._judge_again(request, listing, what)
-        if _deletable(copies) and self._store.get(BackupRecord, repository_of(name)):
-            with translate_errors(what):
-                await self._store.update(partial(_keep_backups, name), reason="remove volume")
-            copies = await self._judge_again(request, listing, what)
         # Nothing slow may come between the verdict and the call, or the volume could gain a user.
         doomed = _deletable(copies)
         call = NodeCall(volume_remove=VolumeRemoveCall(name=name))
@@ -92,11 +85,3 @@ class StackVolumeApi:
 
 def _deletable(copies: list[StackVolume]) -> dict[str, StackVolume]:
     return {copy.node_id: copy for copy in copies if not copy.keep_reason and not copy.obstacle}
-
-
-def _keep_backups(volume: str, transaction: Transaction) -> None:
-    """Exempts a volume's backups from retention. Those of a new, empty volume with its name would displace them."""
-    if transaction.get(BackupRecord, repository_of(volume)):
-        record = transaction.edit(BackupRecord, repository_of(volume))
-        record.kept_until_unix_ms = max(transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
-        transaction.update(record)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
-from orch_manager.backups.records import record_of
+from orch_manager.backups.records import predates_removal, record_of, volume_exists
 from orch_manager.backups.steps import BackupSteps, require_backup_support
 from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.state.backups import settings_of
@@ -26,8 +26,8 @@ from orch_manager.state.volume_copies import (
 )
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
-from orch_model.backups.repositories import repository_of, unlocked
-from orch_model.backups.times import backup_time, backups_until
+from orch_model.backups.repositories import repository_of, unlocked, volume_of
+from orch_model.backups.times import at_option, backup_time, backups_until
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
@@ -52,6 +52,7 @@ class Restore(Transfer):
             await self._check_new_name()
         self._streams.say(f"Reading the backups of {request.name}")
         backups = await self._choose_backups(settings)
+        await self._check_removals(backups)
         source = "" if request.new_name else await self._source(list(backups), target)
         volumes = await self._volumes_beside(list(backups), source)
         targets = [target] if target else await self._targets(volumes, source)
@@ -98,8 +99,7 @@ class Restore(Transfer):
         """Returns the named volume's backups that the request allows, oldest first. There is at least one."""
         request = self._request
         destination = request.new_name or request.name
-        record = record_of(self._store, repository_of(request.name))
-        last = record.last
+        last = record_of(self._store, repository_of(request.name)).last
         listed = await self._list(settings, request.name)
         wanted, warnings = backups_until(listed, request.at_unix_ms, self._leader.registry.clock.unix_ms())
         await self._warn(*warnings)
@@ -118,14 +118,23 @@ class Restore(Transfer):
                 advice = "restore it with --as and a name that no team has; then export that volume, and import it"
                 raise NotFound(self._what, why, advice)
             await self._warn(f"volume {request.name}: {why}, so an earlier one is used")
-        if candidates and candidates[-1].time_unix_ms <= record.kept_until_unix_ms:
-            await self._warn(f"the backup of {request.name} is from before that volume was removed with its stack")
         if candidates:
             return candidates
         if later := self._owned(listed, destination):
             why = f"its oldest backup is from {backup_time(later[0].time_unix_ms)}"
             raise NotFound(self._what, why, f"`orch backup ls {request.name}` lists the times")
         raise NotFound(self._what, "the target has no backup of it", "`orch backup ls` lists the volumes with backups")
+
+    async def _check_removals(self, backups: Mapping[str, SavedBackup]) -> None:
+        """Lets the data of a removed volume replace a new one only if the user has chosen its time."""
+        for destination, backup in backups.items():
+            if not predates_removal(self._store, backup, self._leader.registry.clock.unix_ms()):
+                continue
+            why = f"the backup of {volume_of(backup.repository)} is from before that volume was removed"
+            if volume_exists(self._store, destination) and not self._request.at_unix_ms:
+                advice = f"to bring the old data back: orch volume restore {self._request.name} {at_option(backup)}"
+                raise FailedPrecondition(self._what, f"{why} and created again", advice)
+            await self._warn(why)
 
     async def _list(self, settings: BackupSettings, volume: str) -> list[SavedBackup]:
         steps = BackupSteps(self._store, self._leader.broker, self._leader.node_id)
