@@ -286,6 +286,7 @@ class SavedBackup(_message.Message):
     TEAM_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     IMAGE_IDS_FIELD_NUMBER: _builtins.int
+    BASE_IMAGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     repository: _builtins.str
     time_unix_ms: _builtins.int
@@ -304,6 +305,10 @@ class SavedBackup(_message.Message):
     def image_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The image in this backup, or the images that this state needs."""
 
+    @_builtins.property
+    def base_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those images of a state that builds need, as NAME@ID. No service has their names."""
+
     def __init__(
         self,
         *,
@@ -315,10 +320,11 @@ class SavedBackup(_message.Message):
         team: _builtins.str = ...,
         group: _abc.Iterable[_builtins.str] | None = ...,
         image_ids: _abc.Iterable[_builtins.str] | None = ...,
+        base_images: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "id", b"id", "image_ids", b"image_ids", "pause_ms", b"pause_ms", "repository", b"repository", "size_bytes", b"size_bytes", "team", b"team", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "group", b"group", "id", b"id", "image_ids", b"image_ids", "pause_ms", b"pause_ms", "repository", b"repository", "size_bytes", b"size_bytes", "team", b"team", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

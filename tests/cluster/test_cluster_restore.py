@@ -82,3 +82,26 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         playground.orch(*join.split(), node=2)
         wait_for_files("shop_db", "kept\n", 4)
         wait_for_files("shop_cache", "kept\n", 4)
+
+
+def test_a_restored_cluster_can_build_again(tmp_path: Path, busybox: str) -> None:
+    """It has the base images that no service runs, also that of an earlier stage."""
+    playground = Playground(f"rebuild-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
+    target, context = str(tmp_path / "target"), tmp_path / "app"
+    context.mkdir()
+    (context / "Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /\n")
+    (context / "stack.yml").write_text("services: {web: {build: ., init: true}}")
+    deploy = ("deploy", "--build", "--name", "shop", str(context / "stack.yml"))
+    with running_playground(playground, "--own-images"):
+        playground.orch("cluster", "leave", "--force", node=2)
+        playground.orch("node", "rm", "--force", "node-2")
+        build_test_image(playground, Path(busybox))
+        playground.orch("image", "build", "--tag", "tools", str(context))
+        (context / "Dockerfile").write_text("FROM tools AS first\nFROM test:1\nCOPY --from=first /Dockerfile /\n")
+        playground.orch(*deploy)
+        key = playground.orch("backup", "target", target).stdout
+        playground.orch("backup", "run", limit_s=120)
+        playground.power_off(1)
+        playground.orch("cluster", "restore", "--from", target, stdin=key, node=2, limit_s=120)
+        playground.orch("image", "inspect", "tools", "test:1", node=2)
+        playground.orch(*deploy, node=2)

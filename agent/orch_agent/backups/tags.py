@@ -16,7 +16,7 @@ from orch_proto.backups_pb2 import SavedBackup
 OWN_TAG: Final = "orch"
 #: As restic shows IDs. After a backup, restic 0.14 reports no more of them.
 ID_LENGTH: Final = 8
-_TAG: Final = re.compile(r"(size|pause_ms)=\d{1,18}|(team|group|image)=[\w.:-]{1,255}", re.ASCII)
+_TAG: Final = re.compile(r"(size|pause_ms)=\d{1,18}|(team|group|image)=[\w.:-]{1,255}|base=[\w.:/@-]{1,1024}", re.ASCII)
 
 
 class ResticSnapshot(msgspec.Struct):
@@ -34,6 +34,7 @@ def to_options(backup: SavedBackup) -> list[str]:
         tags.append(f"team={backup.team}")
     tags += [f"group={volume}" for volume in backup.group]
     tags += [f"image={image_id}" for image_id in backup.image_ids]
+    tags += [f"base={image}" for image in backup.base_images]
     moment = datetime.fromtimestamp(backup.time_unix_ms / 1000, UTC)
     return [f"--time={moment:%Y-%m-%d %H:%M:%S.%f}", *(f"--tag={tag}" for tag in tags)]
 
@@ -58,4 +59,5 @@ def _to_backup(repository: str, snapshot: ResticSnapshot) -> SavedBackup:
         team=next(iter(values["team"]), ""),
         group=values["group"],
         image_ids=values["image"],
+        base_images=values["base"],
     )

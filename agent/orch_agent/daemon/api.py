@@ -153,6 +153,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         async with aclosing(reader.load_images(saved.image_ids)) as reports:
             async for report in reports:
                 yield report
+        await asyncio.to_thread(reader.name_base_images, saved)
         result = daemon.RestoreClusterResponse(cluster_id=cluster_id)
         if member is None:
             with _secret_file(state) as file, _secret_file(request.target.SerializeToString()) as target:

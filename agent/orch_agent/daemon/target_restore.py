@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
@@ -73,6 +73,16 @@ class TargetReader:
                         yield report
         finally:
             await self._workers.close()
+
+    def name_base_images(self, state: SavedBackup) -> None:
+        """Gives the images that builds need their names back, unless others have those by now. It blocks."""
+        store = ImageStore(self._images_dir, sweep=False)
+        taken = {name for image in store.list() for name in image.references}
+        for base in state.base_images:
+            name, _, image_id = base.partition("@")
+            if name not in taken:
+                with suppress(ImageError):  # `load_images` has warned of an image that is missing
+                    store.tag(image_id, name, state.time_unix_ms)
 
     async def _load_with_progress(
         self, repository: ResticRepository, backup: SavedBackup, image_id: str

@@ -17,6 +17,7 @@ from orch_model.builds.errors import DockerfileError
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.order import OrderedBuild, base_label, order_builds, used_images
 from orch_model.builds.spec import Build, BuildResult, is_remote
+from orch_model.images.origins import is_in_no_registry
 from orch_proto.node_pb2 import ImageSummary
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -81,7 +82,9 @@ async def run_builds(
             await deliver(connection, base, current.id, "", report)
     for each in builds:
         build = each.build
-        labels = {base_label(build.image, base): image_ids[base] for base in each.bases.values() if base in image_ids}
+        bases = await _outside_bases(connection, each)
+        bases |= {base: image_ids[base] for base in each.bases.values() if base in image_ids}
+        labels = {base_label(build.image, base): image_id for base, image_id in bases.items()}
         report(BuildStatus(build, has_ended=False))
         try:
             result = await run(replace(each.pinned(pins), labels={**build.labels, **labels}), on_event=on_progress)
@@ -89,6 +92,17 @@ async def run_builds(
             report(BuildStatus(build, has_ended=True))
         image_ids[build.image] = pins[build.image] = result.image_id
         await deliver(connection, build.image, result.image_id, "", report)
+
+
+async def _outside_bases(connection: Connection, ordered: OrderedBuild) -> dict[str, str]:
+    """Returns the IDs of the bases that neither the stack nor a registry supplies, by name. Backups need them."""
+    try:
+        used = await _used_images(ordered.build)
+    except (InvalidArgument, FailedPrecondition):
+        return {}  # the build reports that
+    names = {tagged_name(name) for name in used.values() if "sha256:" not in name}
+    found = {name: await current_image(connection, name) for name in sorted(names - ordered.stack_images)}
+    return {name: image.id for name, image in found.items() if image and is_in_no_registry(image)}
 
 
 def _changed_base(image: str, existing: Mapping[str, ImageSummary]) -> str:

@@ -26,6 +26,8 @@ class OrderedBuild:
     build: Build
     #: The `Build.image` of each such build, by the named context that can stand for it.
     bases: Mapping[str, str]
+    #: The `tagged_name` of every image that one of the builds produces.
+    stack_images: frozenset[str]
 
     def pinned(self, image_ids: Mapping[str, str]) -> Build:
         """Returns the build with an ID in place of each base that has one, so that no other image can serve."""
@@ -35,7 +37,17 @@ class OrderedBuild:
 
 def base_label(image: str, base: str) -> str:
     """Returns the label in which an image records the ID of a base. It names both, because images inherit labels."""
-    return f"orch.base/{tagged_name(image)}/{tagged_name(base)}"
+    return _label_prefix(image) + tagged_name(base)
+
+
+def recorded_bases(image: str, labels: Collection[str]) -> set[str]:
+    """Returns the names of the bases for which an image has a `base_label`."""
+    prefix = _label_prefix(image)
+    return {label.removeprefix(prefix) for label in labels if label.startswith(prefix)}
+
+
+def _label_prefix(image: str) -> str:
+    return f"orch.base/{tagged_name(image)}/"
 
 
 def used_images(build: Build, dockerfile: Dockerfile) -> dict[str, str]:
@@ -129,4 +141,4 @@ def order_builds(
             broken.append((image, base))
             bases[image] = {context: other for context, other in bases[image].items() if other != base}
         else:
-            return [OrderedBuild(by_image[image], bases[image]) for image in order], broken
+            return [OrderedBuild(by_image[image], bases[image], frozenset(producers)) for image in order], broken

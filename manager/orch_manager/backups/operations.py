@@ -13,10 +13,12 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from orch_manager.backups import records, schedule
+from orch_manager.backups.base_images import base_images
 from orch_manager.backups.groups import Group, group_of
 from orch_manager.backups.records import record_of
 from orch_manager.backups.steps import BackupSteps, Reporter, StepFailed, backup_call
 from orch_manager.clock import Clock
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import local_images
 from orch_manager.state.backups import policy_of
@@ -41,6 +43,7 @@ class BackupOperations:
     Args:
         store: the cluster state.
         steps: reaches the nodes.
+        calls: asks the nodes about their images.
         images: brings images to this manager's node.
         state_parts: returns the parts of the file of `orch cluster backup`.
         clock: gives every backup its time.
@@ -50,12 +53,14 @@ class BackupOperations:
         self,
         store: Store,
         steps: BackupSteps,
+        calls: NodeCallClient,
         images: ImageCopies,
         state_parts: Callable[[], AsyncIterator[BackupPart]],
         clock: Clock,
     ) -> None:
         self._store = store
         self._steps = steps
+        self._calls = calls
         self._images = images
         self._state_parts = state_parts
         self._clock = clock
@@ -122,15 +127,15 @@ class BackupOperations:
         """Saves the images that no registry has, and then the state. That is worth having even if an image fails."""
         async with self._locked(report, STATE):
             self.state_changed_at_ms = 0
-            images, state = await self._read_state()
+            images, bases, state = await self._read_state()
             saving_images = asyncio.create_task(self._save_images(images, report), name="backup-images")
             try:
                 await asyncio.wait([saving_images], timeout=defaults.BACKUP_TURN_MS / 1000)
-                settings, states = await self._save_state(images, state, report)
+                settings, states = await self._save_state(images, bases, state, report)
                 while not saving_images.done():  # large images can take hours, and the state keeps changing
                     await asyncio.wait([saving_images], timeout=defaults.BACKUP_TURN_MS / 1000)
-                    images, state = await self._read_state()
-                    settings, states = await self._save_state(images, state, report)
+                    images, bases, state = await self._read_state()
+                    settings, states = await self._save_state(images, bases, state, report)
             finally:
                 saving_images.cancel()
                 await asyncio.gather(saving_images, return_exceptions=True)
@@ -140,17 +145,18 @@ class BackupOperations:
                 async with self._locked(report, IMAGES):
                     await self._forget(settings, IMAGES, self._steps.own_node_id, report, backup_ids=unneeded)
 
-    async def _read_state(self) -> tuple[dict[str, str], bytes]:
-        """Returns the images that the state needs, and its file."""
+    async def _read_state(self) -> tuple[dict[str, str], dict[str, str], bytes]:
+        """Returns the images that the state needs, the `base_images` among them, and its file."""
         images = await self._needed_images()
         file = io.BytesIO()
         async for part in self._state_parts():
             write_part(file, part)
         images |= await self._needed_images()  # a deploy may have come just before the snapshot
-        return images, file.getvalue()
+        bases = await base_images(self._calls, images)
+        return {image_id: name for name, image_id in bases.items()} | images, bases, file.getvalue()
 
     async def _save_state(
-        self, image_ids: Iterable[str], state: bytes, report: Reporter
+        self, image_ids: Iterable[str], bases: Mapping[str, str], state: bytes, report: Reporter
     ) -> tuple[BackupSettings, list[SavedBackup]]:
         """Returns the target that was used, and the result of `_forget`."""
         what = "cannot back up the cluster's state"
@@ -159,6 +165,7 @@ class BackupOperations:
         async with self._attempt(what, [STATE]) as settings:
             call = backup_call(settings, BackupCall.STEP_SAVE_STATE, STATE)
             call.description.image_ids.extend(sorted(image_ids))
+            call.description.base_images.extend(f"{name}@{image_id}" for name, image_id in bases.items())
             try:
                 saved = await self._save(what, node_id, call, report, state)
             except StepFailed as error:

@@ -66,6 +66,7 @@ def succeeded(stored: BackupRecord, saved: SavedBackup, policy: BackupPolicy | N
     record = copy_of(stored)
     record.last.CopyFrom(saved)
     record.last.ClearField("image_ids")  # there may be thousands, and only a restore needs them
+    record.last.ClearField("base_images")
     record.ClearField("failure")
     record.pruned_at_unix_ms = record.pruned_at_unix_ms or now_ms  # a new repository has nothing to free
     return planned(record, policy, now_ms)

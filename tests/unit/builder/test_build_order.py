@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile.parser import parse
 from orch_model.builds.order import OrderedBuild, order_builds, used_images
 from orch_model.builds.spec import Build
@@ -81,7 +82,10 @@ def test_all_that_builds_on_a_new_image_is_built() -> None:
 def test_a_build_may_use_its_previous_image() -> None:
     """That is not a cycle, and nothing is pinned."""
     (build,) = chain("aa")
-    assert ordered(build) == ([OrderedBuild(build, {})], [])
+    assert ordered(build) == (
+        [OrderedBuild(build, {}, frozenset({tagged_name(build.image), *map(tagged_name, build.tags)}))],
+        [],
+    )
 
 
 def test_a_cycle_starts_from_an_image_that_exists() -> None:

@@ -1,0 +1,54 @@
+"""Finds the images that no registry has, and that are needed to build those of services again."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state.image_sources import is_trusted, may_be_source
+from orch_model.builds.order import recorded_bases
+from orch_model.images.origins import is_in_no_registry
+from orch_proto.node_pb2 import ImageInspectCall, ImageListCall, ImageSummary, NodeCall
+from orch_proto.objects_pb2 import Node
+
+#: What `SavedBackup.base_images` can hold.
+_ENTRY: Final = re.compile(r"[\w.:/-]{1,512}@sha256:[0-9a-f]{64}", re.ASCII)
+_ENTRIES_MAX: Final = 1000
+
+
+async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[str, str]:
+    """Returns the IDs of the bases of `local_images`, and of their bases, by name.
+
+    Anyone can write a label, so it supplies only the name. The nodes that are trusted for that name supply the ID.
+    """
+    if not images:
+        return {}
+    sources = [node for node in await calls.nodes_to_call(None) if may_be_source(node)]
+    responses = await calls.call_all(sources, NodeCall(image_list=ImageListCall()))
+    labels: dict[str, set[str]] = {}
+    holders: dict[str, list[Node]] = {}
+    for node, response in zip(sources, responses, strict=True):
+        for image in response.result.image_list.images:
+            labels.setdefault(image.id, set()).update(image.labels)
+            for name in image.references:
+                holders.setdefault(name, []).append(node)
+    bases: dict[str, str] = {}
+    users = list(images.items())
+    for user_id, user in users:  # the list grows
+        for name in sorted(recorded_bases(user, labels.get(user_id, ())) & holders.keys()):
+            base = await _newest(calls, holders.pop(name), name)
+            fits = len(bases) < _ENTRIES_MAX and _ENTRY.fullmatch(f"{name}@{base.id}")
+            if fits and is_in_no_registry(base):
+                bases[name] = base.id
+                users.append((base.id, name))
+    return bases
+
+
+async def _newest(calls: NodeCallClient, nodes: Sequence[Node], name: str) -> ImageSummary:
+    """Returns the image that got a name last. It is empty if no trusted node has one."""
+    trusted = [node for node in nodes if is_trusted(node, name)]
+    responses = await calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))
+    found = (each.result.image_inspect.image for each in responses if each.result.HasField("image_inspect"))
+    return max(found, key=lambda image: image.tagged_at_unix_ms, default=ImageSummary())
