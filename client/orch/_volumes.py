@@ -188,7 +188,9 @@ class Volumes:
             await _Records(self._connection).remove_unless_in_stack(name)
         return silent
 
-    async def export(self, name: str, *, source: str = "", on_progress: OnProgress = None) -> AsyncGenerator[bytes]:
+    async def export(
+        self, name: str, *, source: str = "", replaces: str = "", on_progress: OnProgress = None
+    ) -> AsyncGenerator[bytes]:
         """Yields the chunks of a tar archive of a volume. It is complete only if the iteration ends without an error.
 
         A notice warns if a task can write to the volume meanwhile.
@@ -196,14 +198,15 @@ class Volumes:
         Args:
             name: the volume.
             source: the node whose copy to read. Required if there are several.
+            replaces: the name of an earlier archive that you will replace with this one, once it is complete.
             on_progress: receives the progress.
 
         Raises:
             NotFound: no node has it.
-            FailedPrecondition: it has several copies, or driver options.
+            FailedPrecondition: it has several copies or driver options, or `replaces` is set for a copy out of use.
             Unavailable: the node is unreachable, or the export was interrupted.
         """
-        start = VolumeTransfer(kind=VolumeTransfer.KIND_EXPORT, name=name, source=source)
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_EXPORT, name=name, source=source, replaced_archive=replaces)
         async with aclosing(outputs(self._connection, start, f"export volume {name}", on_progress)) as messages:
             async for output in messages:
                 if output.data:

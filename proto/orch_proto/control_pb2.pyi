@@ -3801,6 +3801,7 @@ class VolumeTransfer(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     NEW_NAME_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    REPLACED_ARCHIVE_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -3817,6 +3818,8 @@ class VolumeTransfer(_message.Message):
     """Restore: fill a new volume with this name instead."""
     snapshot_id: _builtins.str
     """Failover: accept the loss of what was written after this snapshot, and after no other."""
+    replaced_archive: _builtins.str
+    """Export: the name of an earlier archive that this one is to replace. A copy that is out of use is then refused."""
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Evacuate: nodes that must not get a volume, because they are drained too."""
@@ -3833,10 +3836,11 @@ class VolumeTransfer(_message.Message):
         at_unix_ms: _builtins.int = ...,
         new_name: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
+        replaced_archive: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "replaced_archive", b"replaced_archive", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

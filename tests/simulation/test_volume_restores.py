@@ -207,3 +207,20 @@ async def test_a_restore_stays_with_the_stable_revision(cluster: SimulatedCluste
         (result,) = await restore(cluster, [saved()])
         assert result.target == "node2"
         assert "node2" in places(cluster)
+
+
+@simulated
+async def test_only_a_copy_in_use_replaces_an_archive(cluster: SimulatedCluster) -> None:
+    """So a nightly export goes on beside a diverged copy, and the advice to save that one destroys no earlier one."""
+    await lose_node2(cluster, is_removed=False)
+    await restore(cluster, [saved()], target="node1")
+    cluster.agents[2].connected = True
+    await asyncio.sleep(30)
+    await transfer(cluster, VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node0"))
+    export = partial(VolumeTransfer, kind=VolumeTransfer.KIND_EXPORT, name="data")
+    for source in ("", "node0"):
+        assert await transfer(cluster, export(source=source, replaced_archive="data.tar"))
+    for source in ("node1", "node2"):
+        assert await transfer(cluster, export(source=source))
+        with pytest.raises(FailedPrecondition, match=r"data\.tar exists"):
+            await transfer(cluster, export(source=source, replaced_archive="data.tar"))

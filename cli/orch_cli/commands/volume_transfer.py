@@ -5,10 +5,9 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-from pathlib import Path
+import os
 from typing import Final
 
-from orch import Client
 from orch_cli.archives import archive_output, open_archive
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, note, warn
@@ -16,7 +15,6 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.transfers import print_failed_over, print_restored, print_volumes, transfer_display
 from orch_cli.output.waiting import ask, can_ask
-from orch_model.volumes.copies import must_keep
 
 
 def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
@@ -33,22 +31,12 @@ def _configure_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-o", "--output", default="", metavar="FILE", help="file to write (default: stdout)")
 
 
-async def _protect_earlier_archive(cluster: Client, volume: str, path: str) -> None:
-    """The advice for a diverged copy is to save and remove it, with the same command each time."""
-    if not await asyncio.to_thread(Path(path).is_file):
-        return
-    if any(copy.name == volume and must_keep(copy.state) for copy in await cluster.volumes.recorded()):
-        why = "it exists, and may be all that is left of an earlier diverged copy"
-        raise CliError(f"cannot write {path}", why, "choose another name, or remove the file")
-
-
 async def _run_export(arguments: argparse.Namespace) -> int:
     path = arguments.output or arguments.file
+    earlier = path if path != "-" and await asyncio.to_thread(os.path.isfile, path) else ""
     with archive_output(path, durable=True) as file, transfer_display(quiet=arguments.quiet, logs=False) as show:
         async with connect(arguments) as cluster:
-            if arguments.source:
-                await _protect_earlier_archive(cluster, arguments.name, path)
-            chunks = cluster.volumes.export(arguments.name, source=arguments.source, on_progress=show)
+            chunks = cluster.volumes.export(arguments.name, source=arguments.source, replaces=earlier, on_progress=show)
             async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
                     file.write(chunk)  # nothing else runs meanwhile, and a thread would only add its delay

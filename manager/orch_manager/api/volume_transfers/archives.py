@@ -11,8 +11,10 @@ from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.transfer import FORCE_ADVICE, Transfer
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
+    OUT_OF_USE,
     SUPERSEDED,
     UNUSED,
+    actual_state,
     copy_on,
     lost_copies,
 )
@@ -38,6 +40,8 @@ class Export(Transfer):
         name = self._request.name
         node = self._name(source)
         await self._check_access([name], source)
+        if self._request.replaced_archive:
+            await self._require_in_use(name, source)
         call = RelayCall(volume_read=calls.VolumeReadCall(name=name))
         async with self._streams.open(self._what, source, call) as (reader, found):
             copy = copy_on(self._store, name, source)
@@ -59,6 +63,16 @@ class Export(Transfer):
         await self._warn(*packed.warnings)
         result = TransferredVolume(name=name, source=node, size_bytes=packed.size_bytes)
         await self._streams.send(RelayOutput(transferred=result))
+
+    async def _require_in_use(self, name: str, source: str) -> None:
+        """Only data in use succeeds an earlier archive. The advice to save a diverged copy always names one file."""
+        listed = await self._listed(name, source) or [calls.LocalVolume(name=name)]
+        if actual_state(self._store, source, listed[0]) in OUT_OF_USE:
+            why = (
+                f"its copy on {self._name(source)} is out of use, and {self._request.replaced_archive} exists, "
+                "which may be all that is left of other data"
+            )
+            raise FailedPrecondition(self._what, why, "choose another name, or remove the file")
 
 
 class Import(Transfer):
