@@ -56,6 +56,7 @@ class BackupOperations:
         calls: NodeCallClient,
         images: ImageCopies,
         state_parts: Callable[[], AsyncIterator[BackupPart]],
+        *,
         clock: Clock,
     ) -> None:
         self._store = store

@@ -209,7 +209,9 @@ class Manager:
         self._converter = Converter(self.store, options.node_id)
         stacks = StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids)
         backup_steps = BackupSteps(self.store, broker, options.node_id)
-        backup_operations = BackupOperations(self.store, backup_steps, calls, image_copies, cluster.backup, self._clock)
+        backup_operations = BackupOperations(
+            self.store, backup_steps, calls, image_copies, cluster.backup, clock=self._clock
+        )
         backup_runner = BackupRunner(self.store, backup_operations, self._clock)
         standby_nodes = partial(suitable_targets, for_standby=True)
         standbys = StandbyParts(
