@@ -188,9 +188,13 @@ class LeaseRig:
         self._stop("prompts")
         self._sessions.clear()
 
+    def attach(self, node_id: str) -> AgentSession:
+        self._sessions[node_id] = AgentSession("session", node_id, None)  # type: ignore[arg-type]
+        return self._sessions[node_id]
+
     def connect(self) -> None:
         self.cut()
-        session = self._sessions[OLD] = AgentSession("session", OLD, None)  # type: ignore[arg-type]
+        session = self.attach(OLD)
         node, leases = self.node, self.leases
 
         async def exchange(request: LeaseRequest) -> None:

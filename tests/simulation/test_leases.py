@@ -209,13 +209,18 @@ async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back
     """One manager is down, and the leader's daemon is stopped. It hands over just before the quorum goes with it."""
     async with rig.leases.paused("cannot stop"):
         status = rig.engine.status
-        down = Member(99, "node2", "")
-        rig.engine.status = lambda: replace(status(), members=(*status().members, down))  # type: ignore[method-assign]
+        others = (Member(98, STANDBY, ""), Member(99, "node2", ""))
+        rig.engine.status = lambda: replace(status(), members=(*status().members, *others))  # type: ignore[method-assign]
         rig.elect()
     rig.connect()
+    await asyncio.sleep(60)  # the exit is slow
+    assert rig.fences["first"] == math.inf
+    session = rig.attach(STANDBY)
+    session.expects_restart = True
     await asyncio.sleep(5)
     assert rig.fences["first"] == math.inf
-    await asyncio.sleep(10)  # the quorum has stayed after all
+    rig.attach(STANDBY)
+    await asyncio.sleep(5)
     assert rig.copy.is_leased
 
 

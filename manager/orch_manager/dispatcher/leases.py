@@ -96,17 +96,20 @@ class Leases:
         if is_paused or not has_enough_managers(reader):
             return set()
         copies = [copy for copy in reader.find(VolumeCopy, node_id=node_id) if has_failover(reader, copy)]
-        if self._may_inherit_a_pause():
+        if not self._has_lasting_quorum():
             return {copy.volume for copy in copies if copy.is_leased}
         return {copy.volume for copy in copies}
 
-    def _may_inherit_a_pause(self) -> bool:
-        """A leader whose daemon exits lifts the fences and hands over, a moment before the quorum goes with it."""
-        if self._clock.monotonic_s() >= self._elected_s + defaults.LEASE_PAUSE_WAIT_MS / 1000:
-            return False
-        # At first, a leader takes all its peers for reachable.
-        has_silent_peer = any(not peer.match_index for peer in self._store.engine.status().peers)
-        return has_silent_peer or not all(self._voters().values())
+    def _has_lasting_quorum(self) -> bool:
+        """Returns whether the managers whose daemons are attached, and are not exiting, make a quorum.
+
+        A leader whose daemon exits lifts the fences and hands over, a moment before the quorum goes with it.
+        """
+        own_id = self._store.engine.status().member_id
+        voters = self._voters()
+        sessions = (self._sessions.get(voter.node_id) for voter in voters if voter.raft_id != own_id)
+        staying = [session for session in sessions if session is not None and not session.expects_restart]
+        return 1 + len(staying) >= self._store.engine.quorum.needed(len(voters))
 
     def _voters(self) -> dict[Member, bool]:
         """Returns whether each voter is reachable."""
