@@ -768,8 +768,8 @@ class TaskStatus(_message.Message):
     """Why the task failed, if it did."""
     reason: Global___FailureReason.ValueType
     unschedulable: _builtins.bool
-    """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it.
-    Unset until the scheduler has tried.
+    """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it,
+    and from a transfer of its volume until the next attempt. Unset until the scheduler has tried.
     """
     blocked_by_old_task: _builtins.bool
     """Set for a NEW or PENDING task that lacks only what the slot's old task holds. `message` says what that is."""

@@ -13,6 +13,7 @@ import pytest
 from orch_manager.api.volume_transfers import planning, restores
 from orch_manager.backups import records
 from orch_manager.backups.steps import BackupSteps
+from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
 from orch_model.backups.repositories import repository_of
@@ -224,3 +225,16 @@ async def test_only_a_copy_in_use_replaces_an_archive(cluster: SimulatedCluster)
         assert await transfer(cluster, export(source=source))
         with pytest.raises(FailedPrecondition, match=r"data\.tar exists"):
             await transfer(cluster, export(source=source, replaced_archive="data.tar"))
+
+
+@simulated
+async def test_a_restore_waits_until_the_scheduler_has_looked_again(cluster: SimulatedCluster) -> None:
+    """That a user found no node before the switch says nothing, however slow the scheduler is."""
+    await lose_node2(cluster, is_removed=True)
+    with patch.object(Scheduler, "has_work", return_value=False), patch.object(Scheduler, "step", return_value=None):
+        restoring = asyncio.create_task(restore(cluster, [saved()], target="node1"))
+        await asyncio.sleep(15)
+        assert not restoring.done()
+    await cluster.set_team("blog")  # any write wakes the control loops
+    await restoring
+    assert places(cluster) == ["node1"]

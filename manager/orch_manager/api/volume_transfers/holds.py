@@ -11,7 +11,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from orch_manager.api.volume_transfers.planning import Plan, check_replaceable, check_users, rejected_users, users
+from orch_manager.api.volume_transfers.planning import (
+    Plan,
+    check_replaceable,
+    check_users,
+    rejected_users,
+    unplaced_users,
+    users,
+)
 from orch_manager.backups import schedule
 from orch_manager.clock import IdSource
 from orch_manager.errors import translate_errors
@@ -213,12 +220,23 @@ class Holds:
                 for volume in plan.volumes:
                     if stored := transaction.get(BackupRecord, repository_of(volume)):
                         transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
+            _withdraw_verdicts(transaction, plan)
 
         await self._write(plan, write)
 
     async def _write(self, plan: Plan, write: Callable[[Transaction], None]) -> None:
         with translate_errors(plan.what):
             await self._store.update(write, reason="transfer volume")
+
+
+def _withdraw_verdicts(transaction: Transaction, plan: Plan) -> None:
+    """Clears `unschedulable` of the users. The scheduler sets it again for those that the switch has not helped."""
+    for task in unplaced_users(transaction, plan.volumes):
+        if not transaction.has_room():
+            return
+        edited = copy_of(task)
+        edited.status.unschedulable = False
+        transaction.update(edited)
 
 
 def _record_subvolume(transaction: Transaction, plan: Plan, volume: str) -> None:

@@ -94,10 +94,20 @@ def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list
 
 def starting_users(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
     """Returns the users that should run now but do not yet, on a node or on none."""
-    services = (service for service in reader.all(Service) if service.spec.task.container.mounts)
-    tasks = (task for service in services for task in reader.find(Task, service_id=service.id))
+    tasks = _tasks_with_mounts(reader)
     due = (task for task in tasks if task.desired_state == task_states.RUNNING and task.node_id in ("", node_id))
     return [task for task in due if task.status.state < task_states.RUNNING and _mounts_any(task, volumes)]
+
+
+def unplaced_users(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
+    """Returns the users for which the scheduler has found no node."""
+    unplaced = (task for task in _tasks_with_mounts(reader) if task.status.unschedulable)
+    return [task for task in unplaced if task_states.should_run(task) and _mounts_any(task, volumes)]
+
+
+def _tasks_with_mounts(reader: StoreReader) -> Iterator[Task]:
+    services = (service for service in reader.all(Service) if service.spec.task.container.mounts)
+    return (task for service in services for task in reader.find(Task, service_id=service.id))
 
 
 def rejected_users(reader: StoreReader, volumes: Collection[str], node_id: str, now_ms: int) -> list[Task]:

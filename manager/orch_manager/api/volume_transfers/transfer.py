@@ -66,8 +66,6 @@ from orch_support import loggers
 _log = loggers.get("volumes")
 _Result = TypeVar("_Result")
 _POLL_S: Final = 0.05
-#: How long the scheduler may take to look again at a task that it could not place before a switch.
-_SCHEDULING_S: Final = 2.0
 FORCE_ADVICE: Final = "to replace that data, add --force"
 
 
@@ -318,11 +316,11 @@ class Transfer(ABC):
         if awaited:
             self._streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
         clock = self._leader.registry.clock
-        started_s = clock.monotonic_s()
+        deadline_s = clock.monotonic_s() + defaults.VOLUME_TRANSFER_IDLE_MS / 1000
 
         def is_worth_waiting_for(task: Task) -> bool:
-            limit_s = _SCHEDULING_S if task.status.unschedulable else defaults.VOLUME_TRANSFER_IDLE_MS / 1000
-            return task_states.should_run(task) and not _has_run(task) and clock.monotonic_s() - started_s <= limit_s
+            is_starting = task_states.should_run(task) and not _has_run(task) and not task.status.unschedulable
+            return is_starting and clock.monotonic_s() <= deadline_s
 
         for stopped, task_id in awaited:
             task = _replacement(self._store, stopped, task_id)
