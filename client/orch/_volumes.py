@@ -19,6 +19,7 @@ from orch._objects import Objects
 from orch._volume_transfers import outputs, results
 from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
+from orch_model.volumes.policies import misspelt_labels
 from orch_proto import node_pb2 as calls
 from orch_proto.backups_pb2 import BackupPolicy
 from orch_proto.control_pb2 import NodeResponse, RestorePlan, TransferVolumeRequest, VolumeTransfer
@@ -110,6 +111,8 @@ class Volumes:
         """
         if not is_local_driver(driver):
             raise InvalidArgument(f"invalid driver {driver!r}", "orch has no volume plugins", "use the local driver")
+        for warning in misspelt_labels(labels or ()):
+            self._connection.on_notice(Notice(warning, is_warning=True))
         if not name:
             name = os.urandom(32).hex()
             labels = {**(labels or {}), ANONYMOUS_LABEL: ""}

@@ -21,6 +21,7 @@ from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
 from orch_model.ingress.one_line import hosts_with_another_guard, set_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.services.port_checks import set_port_check
+from orch_model.volumes.policies import misspelt_labels
 from orch_model.x_orch_syntax import (
     COUNT,
     DURATION,
@@ -305,6 +306,7 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
                 yield f"{label} has no effect on a container: make {meant.label} a service label (deploy.labels)"
             elif label != meant.label:
                 yield f"{label} has no effect: write {meant.label}"
+    yield from misspelt_labels(label for mount in spec.task.container.mounts for label in mount.volume.labels)
 
 
 def _similar_settings(label: str) -> list[Setting]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
+from orch import Notice
 from orch_manager.state.volume_copies import LEFT_BEHIND
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.backups_pb2 import BackupRecord
@@ -136,3 +138,13 @@ async def test_the_copy_on_a_node_that_is_down_goes_later(cluster: SimulatedClus
     cluster.agents[1].connected = True
     await asyncio.sleep(30)
     assert await delete(cluster) == ["slot-1"]
+
+
+@simulated
+async def test_a_new_volume_with_a_misspelt_label_is_warned_of(cluster: SimulatedCluster) -> None:
+    """It would have no backup."""
+    with patch("builtins.print") as on_notice:
+        await client(cluster).volumes.create("new", labels={"orch.backups": "@daily"}, node="node1")
+    on_notice.assert_called_once_with(
+        Notice("orch.backups has no effect on a volume: write orch.backup", is_warning=True)
+    )

@@ -6,7 +6,7 @@ A row of `POLICIES` gives a field of `VolumeSpec` its key and its label. A rollb
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from orch_model.x_orch_syntax import DURATION, Choice, Group, Part, Syntax, Text
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupPolicy
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, FailoverPolicy, VolumeSpec
+from orch_support.text import did_you_mean
 from orch_support.units import format_duration_ms, parse_duration_ms
 
 #: The value that removes a policy.
@@ -213,3 +214,12 @@ def _volume_problems(spec: VolumeSpec, noun: str) -> Iterator[str]:
         yield f"an anonymous volume cannot have {noun}: give it a name"
     elif "{{" in name and not is_record_name(name):
         yield f"the name of a volume with {noun} can have only one placeholder, {SLOT}, with no digit beside it"
+
+
+def misspelt_labels(labels: Iterable[str]) -> Iterator[str]:
+    """Yields a warning for each label of a volume that resembles that of a policy."""
+    for label in sorted(set(labels) - POLICY_LABELS.keys()):
+        prefix, _, name = label.partition(".")
+        for policy in POLICIES:
+            if prefix == "orch" and did_you_mean(name.partition(".")[0], [policy.name]):
+                yield f"{label} has no effect on a volume: write {policy.label}"

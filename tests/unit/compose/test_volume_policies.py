@@ -6,6 +6,7 @@ import pytest
 
 from orch_compose.export import export_stack
 from orch_manager.api.stacks.changes import field_changes
+from orch_model.x_orch_settings import ignored_labels
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS
 from unit.compose.loading import load, problems
 
@@ -63,3 +64,12 @@ def test_a_plan_uses_the_words_of_the_file() -> None:
     old, new = (load(file(each)).spec.volumes[0] for each in ("", "x-orch: {standby: 1m, snapshots: btrfs}"))
     changes = {change.path: change.new_value for change in field_changes(old, new)}
     assert changes == {"x-orch.standby": "1m", "x-orch.snapshots": "btrfs"}
+
+
+def test_a_misspelt_label_is_warned_of() -> None:
+    """The volume would have no standby. Docker's clients send its labels with each mount."""
+    text = "orch.stanby has no effect on a volume: write orch.standby"
+    loaded = load(file("labels: {orch.stanby: 5m, orch.snapshots: btrfs, orch.team: a, standby: b}"))
+    (warning,) = loaded.warnings
+    assert text in str(warning)
+    assert list(ignored_labels(loaded.spec.services[0])) == [text]
