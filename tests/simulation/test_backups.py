@@ -26,7 +26,7 @@ from orch_proto.backups_pb2 import (
     SavedBackup,
     SetBackupTargetRequest,
 )
-from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.control_pb2 import TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.authorization import calling_as
@@ -406,3 +406,17 @@ async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(rig: Ri
         rig.endless = {}
         await asyncio.sleep(10)
         assert old.time_unix_ms <= rig.record().kept_until_unix_ms < rig.record().last.time_unix_ms
+
+
+@with_target
+async def test_an_import_makes_a_backup_due(rig: Rig) -> None:
+    """The last backup has the data that was replaced. After a restore, it still has what the user may want back."""
+    await rig.protect()
+    api = rig.control._transfers
+    upload = AsyncMock(read=AsyncMock(return_value=TransferVolumeRequest(input={"end_of_data": True})))
+    for kind, count in ((VolumeTransfer.KIND_RESTORE, 1), (VolumeTransfer.KIND_IMPORT, 2)):
+        streams = Nodes(api.registry, api.broker)
+        request = VolumeTransfer(kind=kind, name="shop_data", force=True)
+        await streams.run_unattended(api.transfer(streams, request).run(upload))
+        await asyncio.sleep(10)
+        assert rig.count(BackupCall.STEP_SAVE_VOLUMES) == count

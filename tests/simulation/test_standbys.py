@@ -9,9 +9,10 @@ from unittest.mock import patch
 import pytest
 
 from orch_manager.relay.image_copies import ImageCopies
+from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.standbys.groups import group_of, record_standby
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id
-from orch_manager.state.volume_copies import record_restored
+from orch_manager.state.volume_copies import LEFT_BEHIND, new_copy, record_restored
 from orch_proto import defaults
 from orch_proto.node_pb2 import SnapshotCall
 from orch_proto.objects_pb2 import VolumeStandby
@@ -292,3 +293,18 @@ async def test_a_node_without_room_for_the_users_is_better_than_none(pools: Pool
     assert "shop_db cannot run on" in pools.standby().failure.why
     await pools.deploy(service, wait_s=2 * PERIOD_S)
     assert not pools.standby().HasField("failure")
+
+
+@pytest.mark.parametrize(("is_unconfirmed", "chosen"), [(False, "node1"), (True, "node0")])
+def test_only_a_confirmed_copy_attracts_the_standby(chosen: str, *, is_unconfirmed: bool) -> None:
+    """A node must not get all the data by claiming that it has an old copy and its snapshots."""
+
+    async def scenario(pools: Pools) -> None:
+        copy = new_copy("data", "node1")
+        copy.state, copy.is_unconfirmed = LEFT_BEHIND, is_unconfirmed
+        await pools.cluster.store.update(lambda transaction: transaction.create(copy), reason="test")
+        with patch.object(SnapshotCleaner, "holders", return_value={"node1"}):
+            await pools.deploy(wait_s=5)
+        assert pools.standby().node_id == chosen
+
+    with_pools(scenario)()
