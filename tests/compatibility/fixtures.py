@@ -15,14 +15,18 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 import orch
+from cluster.playground_driver import Playground
 from compatibility.descriptors import RENAMED_FIELDS
 from orch_manager.store.schema import StoreObject
+from orch_model.compatibility import is_newer
 
 DIRECTORY = Path(__file__).parent
 #: Nodes store their addresses, so every recorded cluster has these.
 SUBNET = "172.31.249.0/24"
 #: The value of the stack's secret.
 PASSWORD = "open sesame"
+#: The variables of the stack files.
+VARIABLES = {"PASSWORD": PASSWORD, "STAFF": f"ann:{PASSWORD}"}
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,15 @@ class Release:
 
 
 RELEASES = [Release(path.parent) for path in sorted(DIRECTORY.glob("*/protocol.binpb"))]
+#: Those with teams, a backup target, standbys and the stack "office".
+RELEASES_SINCE_0_2 = [release for release in RELEASES if is_newer(str(release), "0.2")]
+
+
+def wiki_status(cluster: Playground, credentials: str) -> str:
+    """Returns the HTTP status of the guarded host, through the worker, for a NAME:PASSWORD."""
+    options = ["-sk", "-m10", "--noproxy", "*", "-o/dev/null", "-w%{http_code}", "-u", credentials]
+    command = ["curl", *options, "--connect-to", f"::{cluster.nodes[1].address}:", "https://wiki.localhost/"]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
 def as_json(message: Message) -> dict[str, Any]:

@@ -18,16 +18,20 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import orch
 from cluster.playground_driver import Playground, wait_for
 from cluster.shared_playgrounds import running_playground
+from cluster.standbys import standby_of
 from compatibility import descriptors
-from compatibility.fixtures import DIRECTORY, PASSWORD, SUBNET, by_kind, read_history
+from compatibility.fixtures import DIRECTORY, PASSWORD, SUBNET, VARIABLES, by_kind, read_history, wiki_status
+from orch_agent.volumes.btrfs.pool import POOL, POOL_FILE
 from orch_manager.store.schema import KINDS
 from orch_manager.store.snapshot import read_snapshot
+from orch_model.shortages import POOL_HEADROOM_VARIABLE
 from orch_playground.layout import NodeLayout
 from orch_playground.power import processes_of_part
 from orch_proto.control_pb2 import SetLoginRequest
@@ -37,6 +41,8 @@ from orch_rpc.backups import read_backup
 from orch_support.clock import now_unix_ms
 
 _BUSYBOX = ("--volume", "/bin/busybox:/busybox:ro", "--entrypoint", "/busybox")
+_LIMIT_S = 300
+_POOL_COPY = ".pool-copy"
 #: What the next version finds in the run directory when it adopts the running containers.
 _RUN_FILES = ("tasks-policy.pb", "tasks/*/*.pb", "tasks/*/told", "runtime/containers/*/*.json")
 
@@ -52,19 +58,22 @@ def populate(cluster: Playground, out: Path) -> str:
     (context / "index.html").write_text("from the image\n")
     (context / "Dockerfile").write_text("FROM scratch\nCOPY index.html /site/\nLABEL purpose=fixture\n")
     run("image", "build", "--tag", "notes:1", str(context))
+    run("image", "build", "--tag", "base:1", "--label", "purpose=base", str(context))
     run("team", "set", "shop", "--tasks=20", "--domain=shop.localhost", "--allow=bind-ro:/bin/busybox", "--force")
+    run("team", "set", "shop", "--ports=8080", "--constraint=node.labels.zone!=private")
     run("backup", "target", str(cluster.folder / "target"))
     deploy = ("deploy", "--name", "shop", str(shutil.copy(DIRECTORY / "stack.yml", out)))
     run(*deploy, env={"RELEASE": "1"})
     run("cluster", "user", "add", "--team", "shop", "-o", str(out / "ci.orch-context"), "ci")
     run("notify", "add", "http://127.0.0.1:9/hook")
+    add_settings(cluster)
     asyncio.run(store_login(cluster.node))
     run("cluster", "lock")
     key = run("cluster", "lock", "--rotate", "--quiet").stdout.strip()
     wait_for(lambda: "data_keys.rotated" in cluster.node.log_file.read_text(), "the snapshot of a key rotation")
 
     change_managers(cluster)
-    run(*deploy)
+    run(*deploy, "--atomic")
     run("exec", "shop_db", "/busybox", "sh", "-c", "cd /data; echo first order >orders; /busybox ln -s orders latest")
     run("job", "run", "shop_report")
     run("node", "update", "--label-add", "zone=a", "node-2")
@@ -73,12 +82,54 @@ def populate(cluster: Playground, out: Path) -> str:
     note = ("--name", "note", "--node", "node-2", "--volume", "/scratch", *_BUSYBOX)
     run("run", "--rm", *_BUSYBOX, "notes:1", "true")
     run("run", *note, "notes:1", "sh", "-c", "echo kept >/note")
-    run("backup", "run")
+    add_removed_stack(cluster)
+    add_office(cluster, out)
+    run("backup", "run", limit_s=_LIMIT_S)
     run("volume", "export", "shop_data", "-o", str(out / "volume.tar"))
     cluster.playground("kill", "node-2", "--signal", "TERM", "--part", "orchd")  # saves the history of usage
     wait_for(lambda: not processes_of_part(cluster.nodes[1], "orchd"), "orchd to stop")
     cluster.recover()
     return key
+
+
+def add_settings(cluster: Playground) -> None:
+    """Sets what no stack of the cluster uses."""
+    run = cluster.orch
+    run("notify", "add", "--name=urgent", "--stack=shop", "--severity=critical", "http://127.0.0.1:9/urgent")
+    run("domain", "dns", "example.com", "--provider=cname", "--resolver=127.0.0.1")
+    run("cluster", "update", "--acme-eab-id=recorded", "--acme-eab-key-file=-", stdin="A" * 43)
+    run("team", "set", "former")
+    run("team", "rm", "former")
+
+
+def add_removed_stack(cluster: Playground) -> None:
+    """Leaves the log of a service, and the backup of a volume, that no longer exist."""
+    service = {
+        "image": "notes:1",
+        "entrypoint": ["/busybox", "sh", "-c", "echo last words; exec /busybox sleep inf"],
+        "stop_signal": "KILL",
+        "volumes": ["/bin/busybox:/busybox:ro", "data:/data"],
+    }
+    stack = {"services": {"app": service}, "volumes": {"data": {"x-orch": {"backup": "@yearly"}}}}
+    cluster.orch("deploy", "--grant", "--name", "gone", cluster.file(json.dumps(stack)))
+    cluster.orch("backup", "run", "gone_data", limit_s=_LIMIT_S)
+    cluster.orch("stack", "rm", "--volumes", "--force", "gone")
+
+
+def add_office(cluster: Playground, out: Path) -> None:
+    """Leaves guards, counted requests, a standby, a diverged copy, a stopped service and a canary that waits."""
+    run = partial(cluster.orch, limit_s=_LIMIT_S)
+    deploy = ("deploy", "--grant", "--name", "office", str(shutil.copy(DIRECTORY / "office.yml", out)))
+    run(*deploy, env={"RELEASE": "1"})
+    assert wiki_status(cluster, VARIABLES["STAFF"]) == "200"
+    run("exec", "office_ledger", "/busybox", "sh", "-c", "echo first entry >/data/entries")
+    run("backup", "run", "office_ledger")
+    run("volume", "restore", "office_ledger")
+    standby = wait_for(lambda: standby_of(cluster, "office_ledger")[0], "a standby", _LIMIT_S)
+    run("volume", "move", "office_ledger", standby)  # both nodes then have the entry
+    run("stack", "stop", "office", "archive")
+    run(*deploy, "--detach")
+    wait_for(lambda: "RELEASE=2" in str(cluster.running("office_wiki")), "the canary", _LIMIT_S)
 
 
 async def store_login(node: NodeLayout) -> None:
@@ -121,7 +172,18 @@ def capture(cluster: Playground, backup: Path, copy: Callable[[], None]) -> dict
             cluster.thaw(node.number)
         return before if back_up(cluster, backup) == before else None
 
-    return wait_for(attempt, "the cluster to come to rest", 120)
+    return wait_for(attempt, "the cluster to come to rest", _LIMIT_S)
+
+
+def copy_pool(node: NodeLayout) -> None:
+    """Puts a sparse copy beside a node's pool file. `pack` takes that, so that no test unpacks the free space."""
+    volumes = node.state_dir / "volumes"
+    assert (volumes / POOL).is_mount(), "the pool must be a file: record on a host without btrfs"
+    subprocess.run(["fsfreeze", "--freeze", volumes / POOL], check=True)
+    try:
+        subprocess.run(["cp", "--sparse=always", volumes / POOL_FILE, volumes / _POOL_COPY], check=True)
+    finally:
+        subprocess.run(["fsfreeze", "--unfreeze", volumes / POOL], check=True)
 
 
 def pack(archive: Path, node: NodeLayout, state: str, *run_files: str) -> None:
@@ -129,6 +191,10 @@ def pack(archive: Path, node: NodeLayout, state: str, *run_files: str) -> None:
     names = [node.state_dir / state, *(path for pattern in run_files for path in sorted(node.run_dir.glob(pattern)))]
     options = [
         "--exclude=orchd.log",
+        f"--exclude={POOL}/*",
+        f"--exclude={POOL_FILE}",
+        f"--transform=s,{_POOL_COPY}$,{POOL_FILE},S",
+        "--sparse",
         f"--transform=s,^{node.state_dir},state,S",
         f"--transform=s,^{node.run_dir},run,S",
     ]
@@ -144,10 +210,15 @@ async def history(node: NodeLayout) -> dict[str, Any]:
 def record(cluster: Playground, out: Path) -> None:
     manager, worker = cluster.nodes
     expected: dict[str, Any] = {"unlock_key": populate(cluster, out)}
+    expected["recovery_key"] = cluster.orch("backup", "target", "--show-key").stdout.strip()
 
     def copy_nodes() -> None:
         for node in cluster.nodes:
+            copy_pool(node)
             pack(out / f"{node.hostname}.tar.xz", node, "", *_RUN_FILES)
+        subprocess.run(
+            ["tar", "-C", cluster.folder, "--exclude=locks/*", "-cJf", out / "target.tar.xz", "target"], check=True
+        )
 
     expected["history"] = asyncio.run(history(manager))
     expected["objects"] = capture(cluster, out / "cluster.backup", copy_nodes)
@@ -169,7 +240,8 @@ def record(cluster: Playground, out: Path) -> None:
 
 
 def main() -> None:
-    os.environ.update(PASSWORD=PASSWORD, ORCH_MONITOR="")
+    os.environ.update(VARIABLES, ORCH_MONITOR="")
+    os.environ[POOL_HEADROOM_VARIABLE] = str(192 << 20)
     with tempfile.TemporaryDirectory() as folder:
         cluster = Playground("recorded", SUBNET, Path(folder), workers=1, datastore="embedded", with_etcd=True)
         (out := cluster.folder / VERSION).mkdir()

@@ -16,7 +16,17 @@ from typing import Any
 import pytest
 
 import orch
-from compatibility.fixtures import PASSWORD, RELEASES, Release, as_json, by_kind, losses, read_history
+from compatibility.fixtures import (
+    PASSWORD,
+    RELEASES,
+    RELEASES_SINCE_0_2,
+    VARIABLES,
+    Release,
+    as_json,
+    by_kind,
+    losses,
+    read_history,
+)
 from etcd_server import EtcdServer
 from orch_cli.hosts.steps import wait_until_converted
 from orch_consensus.engine import Observer
@@ -74,7 +84,8 @@ async def stored_objects(release: Release, directory: Path) -> dict[str, dict[st
     async with running_store(release, directory) as store:
         await store.update(lambda transaction: transaction.create(Secret(id="added")), reason="test")
     async with running_store(release, directory) as store:
-        assert {secret.spec.data for secret in store.all(Secret)} == {b"", PASSWORD.encode()}
+        values = VARIABLES.values() if release in RELEASES_SINCE_0_2 else [PASSWORD]
+        assert {secret.spec.data.decode() for secret in store.all(Secret)} == {"", *values}
         assert len(store.engine.members) == 1
         objects = by_kind(item for kind in KINDS for item in store.all(kind))
     del objects["Secret"]["added"]
@@ -120,7 +131,10 @@ def test_backup(release: Release, tmp_path: Path) -> None:
     clusters = deepcopy(release.expected["objects"]["Cluster"])
     tokens = restored.cluster.root_ca.join_tokens
     clusters[restored.cluster.id]["root_ca"]["join_tokens"] = {"worker": tokens.worker, "manager": tokens.manager}
-    assert_same_objects({**release.expected["objects"], "Node": nodes, "Cluster": clusters}, found)
+    # A volume may have moved back since the backup, so a restore must keep its old copies.
+    copies = json.loads(json.dumps(release.expected["objects"]["VolumeCopy"]).replace("_SUPERSEDED", "_DIVERGED"))
+    changed = {"Node": nodes, "Cluster": clusters, "VolumeCopy": copies}
+    assert_same_objects(release.expected["objects"] | changed, found)
     worker = IdentityStore(release.unpack("node-2", tmp_path) / "state").load()
     assert worker is not None
     assert is_issued_by(restored.identity.certificate_pem, [worker.roots_pem])
@@ -142,7 +156,10 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
     state = release.unpack("node-1", tmp_path) / "state"
     identity = IdentityStore(state).load()
     assert identity is not None
-    stack = orch.load_stack(release.directory / "stack.yml", name="shop", environment={"PASSWORD": PASSWORD})
+    stacks = [orch.load_stack(release.directory / "stack.yml", name="shop", environment=VARIABLES)]
+    if release in RELEASES_SINCE_0_2:
+        office = orch.load_stack(release.directory / "office.yml", name="office", environment=VARIABLES)
+        stacks.append(office._replace(builds=()))  # a plan would wait for the nodes, to look for the image
 
     async def scenario(run_dir: Path) -> None:
         directory, key = state / "manager", parse_key(release.expected["unlock_key"])
@@ -164,8 +181,9 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
                 if source == "directory":
                     assert all(release.expected["history"].values())
                     assert not list(losses(release.expected["history"], await read_history(client)))
-                plan = await client.stacks.plan(stack, resolve_image="changed")
-                assert [as_json(change) for change in plan.changes if change.change != CHANGE_KIND_NONE] == []
+                for stack in stacks:
+                    plan = await client.stacks.plan(stack, resolve_image="changed")
+                    assert [as_json(change) for change in plan.changes if change.change != CHANGE_KIND_NONE] == []
                 if str(release) == "0.1.0":
                     await check_teams(client)
         finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +11,25 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from cluster.shared_playgrounds import running_playground
-from compatibility.fixtures import PASSWORD, RELEASES, SUBNET, Release, as_json, losses
+from compatibility.fixtures import (
+    PASSWORD,
+    RELEASES,
+    RELEASES_SINCE_0_2,
+    SUBNET,
+    VARIABLES,
+    Release,
+    as_json,
+    losses,
+    wiki_status,
+)
 from orch._connection.contexts import Context
 from orch_agent.host.membership import NodeStateFile
 from orch_agent.logs.log_records import parse_record
+from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import UsageHistory
 from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.record import TaskRecords
+from orch_agent.volumes.btrfs.pool import POOL_FILE
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.unpacking import unpack
 from orch_images.store import ImageStore
@@ -65,15 +78,18 @@ def test_images(release: Release, tmp_path: Path, node: str) -> None:
     assert Path(layer, "site/index.html").read_text() == "from the image\n"
 
 
-def test_volumes_and_containers(worker: Path) -> None:
+def test_volumes_and_containers(release: Release, worker: Path) -> None:
     """A volume keeps its labels and data, and a stopped container keeps its image and its anonymous volume."""
+    (worker / "state/volumes" / POOL_FILE).unlink(missing_ok=True)  # the store would mount it
     volumes = VolumeStore(worker / "state/volumes")
     data = volumes.inspect("shop_data")
     assert (data.damage, data.labels["keep"]) == ("", "yes")
     assert_orders(Path(data.path))
     (container,) = KeptContainers(worker / "state/containers").records.values()
     assert container.image_id == ImageStore(worker / "state/images").resolve("notes:1").id
-    assert sorted([*container.volumes, "shop_data"]) == list(volumes.names())
+    copies = release.expected["objects"]["VolumeCopy"].values()
+    recorded = {copy["volume"] for copy in copies if copy["node_id"] == recorded_node(release)["id"]}
+    assert sorted({*container.volumes, *recorded}) == list(volumes.names())
 
 
 def test_task_records(release: Release, worker: Path) -> None:
@@ -106,6 +122,16 @@ def test_history_of_usage(release: Release, worker: Path) -> None:
     assert any(history.answer(UsageCall(since_unix_ms=now_ms - 600_000, step_ms=10_000, steps=60), now_ms).node.memory)
 
 
+def test_history_of_requests(release: Release, worker: Path) -> None:
+    """The node still knows the request that it has passed on."""
+    if release not in RELEASES_SINCE_0_2:
+        return
+    history, now_ms = RequestHistory(), release.expected["unix_ms"] // 10_000 * 10_000
+    history.load((worker / "state/usage/requests").read_bytes())
+    call = partial(UsageCall, since_unix_ms=now_ms - 1_200_000, step_ms=10_000, steps=120)
+    assert any(history.answer(call(service_id=each)).series for each in release.expected["objects"]["Service"])
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
 def test_exported_volume(release: Release, tmp_path: Path) -> None:
     """An exported volume can be imported."""
@@ -134,10 +160,11 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
             (release.unpack(node.hostname, node.state_dir.with_name("unpacked")) / "state").rename(node.state_dir)
         cluster.start()
         cluster.orch("cluster", "unlock", stdin=release.expected["unlock_key"])
-        recorded = release.expected["objects"]["Task"].keys()
+        recorded = release.expected["objects"]["Task"]
+        count = sum(task["status"]["state"] == "TASK_STATE_RUNNING" for task in recorded.values())
 
         def is_replaced() -> bool:
-            return len([task for task in cluster.running() if task.id not in recorded]) == 5
+            return len([task for task in cluster.running() if task.id not in recorded]) == count
 
         wait_for(is_replaced, "new tasks of all services", 90)
         assert cluster.get(8080, "/index.html") + cluster.get(8080, "/page.html") == "from the image\nwelcome\n"
@@ -145,3 +172,16 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
         assert files == f"first order\n{PASSWORD}"
         cluster.orch("cp", "note:/note", str(tmp_path))
         assert (tmp_path / "note").read_text() == "kept\n"
+        if release in RELEASES_SINCE_0_2:
+            check_office(cluster)
+
+
+def check_office(cluster: Playground) -> None:
+    """The guard holds, the canary still waits, a removed service has its log, and both pools have their data."""
+    wait_for(lambda: wiki_status(cluster, VARIABLES["STAFF"]) == "200", "the route")
+    assert wiki_status(cluster, "ann:wrong") == "401"
+    assert {task.spec.container.env[0] for task in cluster.running("office_wiki")} == {"RELEASE=1", "RELEASE=2"}
+    assert not cluster.running("office_archive")
+    assert "last words" in cluster.orch("logs", "gone_app").stdout
+    cluster.orch("volume", "failover", "office_ledger")
+    assert cluster.orch("exec", "office_ledger", "/busybox", "cat", "/data/entries").stdout == "first entry\n"

@@ -9,6 +9,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorS
 from compatibility.descriptors import STORED, UPGRADE_CALLS, broken_storage, broken_upgrade, current
 from compatibility.fixtures import RELEASES, Release
 from orch_model.compatibility import version_key
+from orch_proto.version import VERSION
 
 
 def test_a_release_is_recorded() -> None:
@@ -28,8 +29,11 @@ def test_stored_messages_are_unchanged(release: Release) -> None:
 
 def test_the_last_release_can_be_upgraded() -> None:
     """Its nodes and managers understand this version until it is their turn."""
-    last = max(RELEASES, key=lambda release: version_key(str(release)))
-    assert not broken_upgrade(protocol_of(last), current())
+    # In a release, this version has fixtures too. They must not stand in for those of the release before it.
+    own = [release for release in RELEASES if str(release) == VERSION]
+    last = max(set(RELEASES).difference(own), key=lambda release: version_key(str(release)))
+    for release in (last, *own):
+        assert not broken_upgrade(protocol_of(release), current())
 
 
 def test_the_guarded_names_exist() -> None:
