@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from orch_manager.control_loops.orchestrator import (
+    fresh_attempts,
     handover,
     job_schedules,
     jobs,
@@ -58,12 +59,21 @@ def reconcile(turn: Turn) -> None:
     if not needs_verdict(turn.transaction, turn.service):
         return
     if turn.transaction.can_stage(Service, service.id):
-        context = turn.context()
-        turn.wake_at(
-            record_verdict(turn.transaction, context.service, context.tasks, context.resting_done, context.silence_s)
-        )
+        _judge(turn)
     else:
         turn.is_unfinished = True
+
+
+def _judge(turn: Turn) -> None:
+    context = turn.context()
+    attempts = fresh_attempts.decide(context)
+    if attempts.actions:
+        turn.apply(attempts)
+        turn.is_unfinished = True
+        return
+    turn.wake_at(
+        record_verdict(turn.transaction, context.service, context.tasks, context.resting_done, context.silence_s)
+    )
 
 
 def global_nodes(context: ServiceContext) -> set[str]:

@@ -1,0 +1,39 @@
+"""Ends the restart delays from before a trial. The cause of those failures may be gone, so they must not decide it."""
+
+from __future__ import annotations
+
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext
+from orch_manager.state import task_states
+from orch_model.services.modes import Slot, is_scheduled, slot_of
+from orch_model.services.releases import PAUSED
+from orch_model.services.revisions import belongs_to, is_waiting
+from orch_model.services.verdict import is_periodic
+from orch_proto.objects_pb2 import Task
+
+
+def decide(context: ServiceContext) -> Decisions:
+    """Replaces the tasks that wait. Starting them would not do, because their nodes may have rejected them already."""
+    service = context.service
+    decisions = Decisions()
+    if is_scheduled(service) or is_waiting(service) or service.update_status.state in PAUSED:
+        return decisions  # its tasks are not being judged
+    delayed = [task for task in context.tasks if _waits_since_before_trial(task, context)]
+    if not delayed:
+        return decisions
+    by_slot: dict[Slot, list[Task]] = {}
+    for task in context.tasks:
+        by_slot.setdefault(slot_of(task), []).append(task)
+    for task in delayed:
+        slot = slot_of(task)
+        if not is_periodic(task, by_slot[slot]):
+            reason = "a change to the service has ended the restart delay"
+            decisions.stop(task, reason)
+            decisions.actions.append(Create(slot, reason, task_states.READY, partner_task_id=task.partner_task_id))
+    return decisions
+
+
+def _waits_since_before_trial(task: Task, context: ServiceContext) -> bool:
+    if not task_states.is_delayed(task, context.now_ms) or not belongs_to(task, context.service):
+        return False
+    # A task of this step has no time yet. A trial in the future, from a wrong clock, would end every delay.
+    return 0 < task.meta.created_at_unix_ms < context.service.trial.since_unix_ms <= context.now_ms
