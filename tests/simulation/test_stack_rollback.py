@@ -304,3 +304,16 @@ def test_a_failed_service_rollback_is_not_answered_with_the_abandoned_release() 
             assert [each.command for each in found if each.repair] == []
 
     run(scenario())
+
+
+def test_a_label_does_not_hide_a_service_rollback() -> None:
+    """A rollback skips the versions that only tune a release, and would arrive at the abandoned one."""
+
+    async def scenario() -> None:
+        async with deployed(shop(), shop(V2)) as cluster:
+            await cluster.roll_back()
+            await cluster.deploy(shop('annotations {labels {key: "a" value: "b"}}'))
+            with pytest.raises(FailedPrecondition, match="version 2 would undo the rollback of shop_web"):
+                await roll_back(cluster)
+
+    run(scenario())

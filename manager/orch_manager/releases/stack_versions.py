@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import filterfalse
+from itertools import filterfalse, pairwise
 
 from orch_manager.state.objects import used_ids
 from orch_manager.store.tables import StoreReader
@@ -108,14 +108,18 @@ def choose_version(
 
 
 def undone_rollback(stack: Stack, target: StackVersion) -> str:
-    """Returns the name of a service that has just been rolled back from its program in `target`, or an empty string."""
-    if not stack.current.is_service_rollback or stack.current.outcome in UNSUCCESSFUL or not stack.history:
+    """Returns the name of a service that has been rolled back from its program in `target`, or an empty string."""
+    if stack.current.outcome in UNSUCCESSFUL:
         return ""
-    present, abandoned, restored = map(_specs_by_name, (stack.current, stack.history[0], target))
-    for name in sorted(present.keys() & abandoned.keys() & restored.keys()):
-        was_rolled_back = not effects.is_same_program(abandoned[name], present[name])
-        if was_rolled_back and effects.is_same_program(abandoned[name], restored[name]):
-            return name
+    restored = _specs_by_name(target)
+    for version, before in pairwise((stack.current, *stack.history)):
+        if version.number <= target.number or not version.is_service_rollback or version.outcome in UNSUCCESSFUL:
+            continue
+        present, abandoned = _specs_by_name(version), _specs_by_name(before)
+        for name in sorted(present.keys() & abandoned.keys() & restored.keys()):
+            was_rolled_back = not effects.is_same_program(abandoned[name], present[name])
+            if was_rolled_back and effects.is_same_program(abandoned[name], restored[name]):
+                return name
     return ""
 
 
