@@ -126,5 +126,9 @@ def test_a_container_like_a_failing_release_says_so() -> None:
             await cluster.apply(pod("shop_web"))
             await connected.containers.like("shop_web")
             assert "not stable yet" in notices[0].what
+            assert "rollback" not in notices[0].advice, "nothing has failed yet"
+            await asyncio.sleep(10)
+            await connected.containers.like("shop_web")
+            assert "orch service rollback shop_web" in notices[1].advice
 
     run(scenario())

@@ -24,10 +24,11 @@ from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.standalone import publish_exposed_ports, random_name, read_standalone_spec
 from orch_model.network.features import NONE
 from orch_model.services.modes import is_standalone
+from orch_model.services.releases import is_paused_by_failure
 from orch_model.services.revisions import has_fallback
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
 from orch_rpc.errors import (
@@ -125,8 +126,7 @@ class Containers:
         found = await Services(self._connection).get(service)
         if has_fallback(found):
             what = f"the container is like the new version of {found.spec.annotations.name}, which is not stable yet"
-            advice = f"for the stable version, first run: orch service rollback {found.spec.annotations.name}"
-            self._connection.on_notice(Notice(what, advice=advice, is_warning=True))
+            self._connection.on_notice(Notice(what, advice=_release_advice(found), is_warning=True))
         spec = spec_like(found, overrides or container_spec(found.spec.task.container.image, command))
         suffix = random_name("-run")
         spec.annotations.name = (
@@ -262,3 +262,11 @@ class Containers:
             attachment.target = network.id
         await set_attachment(self._connection, service, network, attachment)
         return service
+
+
+def _release_advice(service: Service) -> str:
+    """Only a release that has failed is worth undoing for the sake of a container."""
+    name = service.spec.annotations.name
+    if service.outcome == RELEASE_OUTCOME_FAILED or is_paused_by_failure(service):
+        return f"for the stable version, first run: orch service rollback {name}"
+    return f"to see how far its release has come, run: orch explain {name}"
