@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Any
 
 from orch_manager.api.volume_transfers import planning
@@ -78,11 +79,17 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
     return [named, *filter(is_companion, beside)]
 
 
+class _Answer(Enum):
+    """What a node says about some volumes."""
+
+    HAS_DATA = auto()
+    LACKS_DATA = auto()
+    #: It may still count as up, if it has only just been cut off.
+    NONE = auto()
+
+
 class Failover(Move):
     """Switches a volume and its companions to their standby."""
-
-    #: Whether the volumes' node has said what is on its disk. One that has just been cut off still counts as up.
-    _has_answered = False
 
     async def _run(self, context: Any, source: str, target: str) -> None:
         del context
@@ -96,7 +103,8 @@ class Failover(Move):
         if not node_is_up(self._store.get(Node, standby.node_id)):
             why = f"its standby is on {self._name(standby.node_id)}, which is down"
             raise FailedPrecondition(self._what, why, "repeat the command when that node is ready: orch node ls")
-        if await self._has_data(source, volumes):
+        answer = await self._ask_for_data(source, volumes)
+        if answer is _Answer.HAS_DATA:
             await self._move_to_standby(source, standby.node_id)
             return
         copies = await self._with_present_snapshot(copies)
@@ -115,7 +123,7 @@ class Failover(Move):
         plan = replace(plan, kept=await self._names_for_kept(volumes, plan.target))
         await self._check(plan)
         await self._check_obstacles(plan)
-        await self._promote(plan, copies)
+        await self._promote(plan, copies, answer)
 
     async def _with_present_snapshot(self, copies: list[VolumeCopy]) -> list[VolumeCopy]:
         """Managers that come from a backup have the record of a snapshot that later ones have replaced."""
@@ -142,17 +150,16 @@ class Failover(Move):
         with translate_errors(self._what):
             await self._store.update(write, reason="standby")
 
-    async def _has_data(self, node_id: str, volumes: Sequence[str]) -> bool:
-        """Returns whether a node answers, and has the volumes on its disk."""
+    async def _ask_for_data(self, node_id: str, volumes: Sequence[str]) -> _Answer:
         for _ in range(2):  # its daemon may restart during the first attempt
             await self._streams.wait_for(node_id)
             if not node_is_up(self._store.get(Node, node_id)):
                 break
             with suppress(OrchError):
                 listings = [await self._listed(name, node_id) for name in volumes]
-                self._has_answered = True
-                return all(listed and not listed[0].is_missing for listed in listings)
-        return False
+                has_data = all(listed and not listed[0].is_missing for listed in listings)
+                return _Answer.HAS_DATA if has_data else _Answer.LACKS_DATA
+        return _Answer.NONE
 
     async def _move_to_standby(self, source: str, target: str) -> None:
         await self._move(self._request.name, source, target, force=False, keeps_data=True)
@@ -172,7 +179,8 @@ class Failover(Move):
             found.append(f"the same tasks also need {left} from {self._name(plan.source)}")
         return found
 
-    async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
+    async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> None:
+        del answer  # the node is asked again just before the switch
         self._require_consent(plan, copies)
         with self._holds.operation() as operation_id:
             async with (
@@ -183,7 +191,7 @@ class Failover(Move):
                 labels = {name: policies_of(self._store, name).annotations.labels for name in plan.volumes}
                 writes = {name: VolumeWriteCall(replace=True, labels=labels[name]) for name in plan.volumes}
                 writers = await self._stage_snapshot(stack, plan, writes, plan.snapshot_id)
-                if await self._has_data(plan.source, plan.volumes):
+                if await self._ask_for_data(plan.source, plan.volumes) is _Answer.HAS_DATA:
                     why = f"{self._name(plan.source)} answers again"
                     raise FailedPrecondition(plan.what, why, "to move the volume without any loss, repeat the command")
                 # The end of a lease takes a while, in which a node that was shut down may have run again.
@@ -244,7 +252,7 @@ class FailoverDryRun(Failover):
             self._result.volumes.add(name=name, source=old, target=new)
         self._result.summary = f"{old} answers, so this is a move to the standby on {new}. Nothing is lost."
 
-    async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
+    async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> None:
         for name in plan.volumes:
             result = _result(plan, name)
             self._add_nodes(plan, result)
@@ -255,19 +263,19 @@ class FailoverDryRun(Failover):
             sentences.append(f"{self._name(plan.source)} sent it after it had stopped its tasks. Nothing is lost.")
         else:
             self._result.snapshot_id = plan.snapshot_id
-            sentences += self._describe_loss(plan, copies)
+            sentences += self._describe_loss(plan, copies, answer)
             saved_ms = record_of(self._store, repository_of(plan.volumes[0])).last.time_unix_ms
             if saved_ms > plan.backup_time_unix_ms:
                 await self._warn(f"the backup of {backup_time(saved_ms)} is newer; see orch volume restore")
         self._result.summary = " ".join(sentences)
 
-    def _describe_loss(self, plan: Plan, copies: Sequence[VolumeCopy]) -> list[str]:
+    def _describe_loss(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> list[str]:
         node = self._store.get(Node, plan.source)
         name = node_name(self._store, plan.source)
         missing = f"What was written to {', '.join(plan.volumes)} after the snapshot will be missing."
         if node is None:
             return [f"{name} has been removed.", missing]
-        if self._has_answered:
+        if answer is _Answer.LACKS_DATA:
             return [f"{name} is up, but does not find the data on its disk.", missing]
         registry = self._leader.registry
         if (silence_s := registry.liveness.known_silence_s(node.id, registry.clock.monotonic_s())) is None:
