@@ -7,10 +7,12 @@ import io
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import orch
+from orch_proto.control_pb2 import UnlockKeyResponse
 from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, NodeSpec, Team
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.backups import read_backup
@@ -145,3 +147,14 @@ def test_a_backup_can_go_into_a_pipe(tmp_path: Path) -> None:
         with_manager(tmp_path, scenario)
         assert pipe.is_fifo()
         assert read_backup(io.BytesIO(stream.read())).data
+
+
+def test_each_manager_that_does_not_confirm_a_new_unlock_key_gets_a_warning() -> None:
+    """The key is returned all the same, because the other managers need it."""
+    notices: list[orch.Notice] = []
+    connection = Mock(on_notice=notices.append)
+    response = UnlockKeyResponse(unlock_key="new", unconfirmed_managers=["n2", "n3"])
+    connection.control.UnlockKey = AsyncMock(return_value=response)
+    assert asyncio.run(orch.ClusterHandle(connection).rotate_unlock_key()) == "new"
+    assert [each.what for each in notices] == ["n2 did not confirm the change", "n3 did not confirm the change"]
+    assert all(each.is_warning and "keep the previous key" in each.advice for each in notices)

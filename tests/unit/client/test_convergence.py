@@ -12,7 +12,7 @@ from orch._convergence.evaluation import evaluate_service, evaluate_services
 from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.wait import is_stuck
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import HealthState, RestartCondition, TaskState, UpdateState
+from orch_proto.types_pb2 import FailureReason, HealthState, RestartCondition, TaskState, UpdateState
 from unit.cli.fake_control import exit_status
 
 PENDING, STARTING, RUNNING = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING
@@ -239,3 +239,15 @@ def test_a_rollback_names_the_crash_that_caused_it() -> None:
     assert evaluate_service(service, tasks).reason == "stopped (web.1 failed: exit 3)"
     service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
     assert evaluate_service(service, tasks).reason == "stopped"
+
+
+@pytest.mark.parametrize(("reason", "shown"), [("LOST", NO_NODE), ("NODE_DOWN", NO_NODE), ("OOM", "the end")])
+def test_a_lost_task_does_not_hide_why_its_replacement_has_no_node(reason: str, shown: str) -> None:
+    """A failure of the program is still the better reason, and so is the loss once there is a node."""
+    service = make_service(1)
+    old = make_task(
+        service, 1, FAILED, SHUTDOWN, error="the end", reason=FailureReason.Value(f"FAILURE_REASON_{reason}")
+    )
+    unplaced = make_task(service, 1, PENDING, message=NO_NODE, unschedulable=True)
+    assert shown in evaluate_service(service, [old, unplaced]).reason
+    assert "the end" in evaluate_service(service, [old, make_task(service, 1, STARTING)]).reason

@@ -131,3 +131,13 @@ def test_node_responses_omit_other_stacks() -> None:
     assert [series.service_id for series in usage.usage.series] == ["shop_web"]
     assert [volume.name for volume in volumes.volume_list.volumes] == ["shop_a"]
     assert [sample.task_id for sample in stats.task_stats.stats] == ["shop_a"]
+
+
+@pytest.mark.parametrize(("names_copy", "words"), [(True, "--node n1 shop_data"), (False, "shop_data")])
+def test_an_admin_is_asked_to_remove_no_more_than_the_team_meant(
+    scope: TeamScope, words: str, *, names_copy: bool
+) -> None:
+    """Without `--node`, the command would remove the volume instead of one copy."""
+    call = {"volume_remove": {"name": "shop_data", "names_copy": names_copy}}
+    with pytest.raises(PermissionDenied, match=f"have an admin run: orch volume rm {words}"):
+        scope(DEPLOYER, "Control/CallNodes", control.CallNodesRequest(node="n1", call=call))
