@@ -190,14 +190,8 @@ _ROWS: Final = (
     ),
     # These two change nothing, but they hand out keys, so they are audited.
     _write("Control/Backup", Callers.ADMINS, "back up the cluster, keys and secrets included", _HERE),
-    _write(
-        "Control/GetUnlockKey",
-        Callers.ADMINS,
-        "show the unlock key",
-        _HERE,
-        is_write=lambda request: not request.only_wait_sealed,
-        retried=True,
-    ),
+    _write("Control/GetUnlockKey", Callers.ADMINS, "show the unlock key", _HERE, retried=True),
+    _read("Control/WaitSealed", Callers.ADMINS, "wait for a change of the unlock key", _HERE, retried=True),
     _write("Control/UnlockKey", Callers.ADMINS, audit_wording.unlock_key, _LEADER),
     _write("Control/Migrate", Callers.ADMINS, audit_wording.migrate, _VIA_LEADER, outlasts_leadership=True),
     _write("Control/SetLogin", Callers.ADMINS, "store the cluster's login for [registry {0.login.registry}]", _LEADER),

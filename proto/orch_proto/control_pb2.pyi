@@ -660,20 +660,26 @@ class HoldStackResponse(_message.Message):
 
     STACK_ID_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
     stack_id: _builtins.str
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The full names of the services to wait for, including the other members of their pods."""
+
+    @_builtins.property
+    def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of them that were not in the requested state already."""
 
     def __init__(
         self,
         *,
         stack_id: _builtins.str = ...,
         services: _abc.Iterable[_builtins.str] | None = ...,
+        changed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["services", b"services", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "services", b"services", "stack_id", b"stack_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3042,6 +3048,7 @@ class ClusterInfoResponse(_message.Message):
     EXPIRING_USERS_FIELD_NUMBER: _builtins.int
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
     TROUBLED_VOLUMES_FIELD_NUMBER: _builtins.int
+    BLOCKED_HOSTS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -3124,6 +3131,10 @@ class ClusterInfoResponse(_message.Message):
     def troubled_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeProtection]:
         """The first few that the caller may see, of those that await a conversion, or whose standby is unsound or needed."""
 
+    @_builtins.property
+    def blocked_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The hosts of the caller's team that admit nobody, because a login service outside the team cannot answer."""
+
     def __init__(
         self,
         *,
@@ -3158,10 +3169,11 @@ class ClusterInfoResponse(_message.Message):
         expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
         troubled_volumes: _abc.Iterable[Global___VolumeProtection] | None = ...,
+        blocked_hosts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3417,21 +3429,46 @@ Global___BackupTrailer: _TypeAlias = BackupTrailer  # noqa: Y015
 class GetUnlockKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ONLY_WAIT_SEALED_FIELD_NUMBER: _builtins.int
-    only_wait_sealed: _builtins.bool
-    """Returns no key, but waits until this manager would need the current one after a restart."""
     def __init__(
         self,
-        *,
-        only_wait_sealed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_wait_sealed", b"only_wait_sealed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetUnlockKeyRequest: _TypeAlias = GetUnlockKeyRequest  # noqa: Y015
+
+@_typing.final
+class WaitSealedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitSealedRequest: _TypeAlias = WaitSealedRequest  # noqa: Y015
+
+@_typing.final
+class WaitSealedResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitSealedResponse: _TypeAlias = WaitSealedResponse  # noqa: Y015
 
 @_typing.final
 class UnlockKeyRequest(_message.Message):

@@ -186,6 +186,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.UnlockKeyRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.UnlockKeyResponse.FromString,
                 _registered_method=True)
+        self.WaitSealed = channel.unary_unary(
+                '/orch.v1.Control/WaitSealed',
+                request_serializer=orch__proto_dot_control__pb2.WaitSealedRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.WaitSealedResponse.FromString,
+                _registered_method=True)
         self.Migrate = channel.unary_unary(
                 '/orch.v1.Control/Migrate',
                 request_serializer=orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
@@ -516,6 +521,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WaitSealed(self, request, context):
+        """Waits until this manager would need the current unlock key after a restart.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Migrate(self, request, context):
         """Moves the state to another engine, and returns when all managers use it. It is safe to repeat.
         """
@@ -835,6 +847,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.UnlockKey,
                     request_deserializer=orch__proto_dot_control__pb2.UnlockKeyRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.UnlockKeyResponse.SerializeToString,
+            ),
+            'WaitSealed': grpc.unary_unary_rpc_method_handler(
+                    servicer.WaitSealed,
+                    request_deserializer=orch__proto_dot_control__pb2.WaitSealedRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.WaitSealedResponse.SerializeToString,
             ),
             'Migrate': grpc.unary_unary_rpc_method_handler(
                     servicer.Migrate,
@@ -1772,6 +1789,33 @@ class Control:
             '/orch.v1.Control/UnlockKey',
             orch__proto_dot_control__pb2.UnlockKeyRequest.SerializeToString,
             orch__proto_dot_control__pb2.UnlockKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WaitSealed(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/WaitSealed',
+            orch__proto_dot_control__pb2.WaitSealedRequest.SerializeToString,
+            orch__proto_dot_control__pb2.WaitSealedResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -87,6 +87,8 @@ class ControlStub:
     GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
     UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
+    WaitSealed: _grpc.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]
+    """Waits until this manager would need the current unlock key after a restart."""
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
     SetLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]
@@ -184,6 +186,8 @@ class ControlAsyncStub(ControlStub):
     GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
     UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
+    WaitSealed: _aio.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]  # type: ignore[assignment]
+    """Waits until this manager would need the current unlock key after a restart."""
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
     SetLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]  # type: ignore[assignment]
@@ -458,6 +462,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UnlockKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def WaitSealed(
+        self,
+        request: _control_pb2.WaitSealedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.WaitSealedResponse, _abc.Awaitable[_control_pb2.WaitSealedResponse]]:
+        """Waits until this manager would need the current unlock key after a restart."""
 
     @_abc_1.abstractmethod
     def Migrate(

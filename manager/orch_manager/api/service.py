@@ -315,11 +315,16 @@ class ControlService(ControlServicer):
 
     async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Returns the unlock key. With a stale read, the last manager that runs can help to unlock the others."""
+        del request
         await self._barrier(stale=is_stale(context))
-        if request.only_wait_sealed:
-            await self._autolock.wait_sealed()
-            return control.UnlockKeyResponse()
         return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
+
+    async def WaitSealed(self, request: control.WaitSealedRequest, context: _Context) -> control.WaitSealedResponse:
+        """Waits until this manager would need the current unlock key after a restart."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        await self._autolock.wait_sealed()
+        return control.WaitSealedResponse()
 
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Rotates the unlock key, or turns autolock on or off."""

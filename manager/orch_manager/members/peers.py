@@ -15,8 +15,8 @@ from orch_proto.control_pb2 import (
     ClusterInfoRequest,
     ClusterInfoResponse,
     EventsRequest,
-    GetUnlockKeyRequest,
     ListRequest,
+    WaitSealedRequest,
 )
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
@@ -79,8 +79,8 @@ class Peers:
             OrchError: the manager did not answer.
         """
         with rpc_errors("change a manager's unlock key"):
-            await ControlStub(self._channel_to(parse_address(address))).GetUnlockKey(
-                GetUnlockKeyRequest(only_wait_sealed=True), metadata=current_call().caller.to_metadata()
+            await ControlStub(self._channel_to(parse_address(address))).WaitSealed(
+                WaitSealedRequest(), metadata=current_call().caller.to_metadata()
             )
 
     async def is_reachable(self, address: str) -> bool:
