@@ -52,6 +52,8 @@ class StackHold:
     id: str
     #: The full names of the services, including the other members of their pods.
     services: tuple[str, ...]
+    #: Those of them that were not in the requested state already.
+    changed: tuple[str, ...]
     #: When it was requested, in milliseconds since the Unix epoch.
     started_at_unix_ms: int
 

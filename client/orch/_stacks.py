@@ -421,7 +421,7 @@ class Stacks(Objects[Stack]):
         name = request.name
         with rpc_errors(f"{'stop' if request.stop else 'start'} the stack {name}"):
             response = await self._connection.control.HoldStack(request, timeout=APPLY_TIMEOUT_S)
-        hold = StackHold(name, response.stack_id, tuple(response.services), started_at_unix_ms)
+        hold = StackHold(name, response.stack_id, tuple(response.services), tuple(response.changed), started_at_unix_ms)
         if wait:
             await require_converged(self.follow_hold(hold), f"the stack {name}", f"orch stack ps {name} --no-trunc")
         return hold

@@ -138,7 +138,8 @@ class DeployBehindStoppedMigration(ops.Operation):
     async def run(self, world: World) -> None:
         with pytest.raises(orch.NotFound, match="no service typo"):
             await world.api.stacks.stop("shop", "web", "typo")
-        await world.api.stacks.stop("shop", "migrate")
+        assert not (await world.api.stacks.start("shop", wait=False)).changed
+        assert (await world.api.stacks.stop("shop", "migrate")).changed == ("shop_migrate",)
         result = await Deploy().run(world)
         assert result.status == "failed"
         assert "waits for shop_migrate, which is stopped" in result.text
@@ -146,7 +147,7 @@ class DeployBehindStoppedMigration(ops.Operation):
         # Docker's client stops waiting at either state.
         for name, state in (("shop_migrate", "completed"), ("shop_web", "paused")):
             assert service_document(world.store.find(Service, name=name)[0], {})["UpdateStatus"]["State"] == state
-        await world.api.stacks.start("shop", "shop_migrate")
+        assert (await world.api.stacks.start("shop", "shop_migrate")).changed == ("shop_migrate",)
 
 
 @pytest.mark.parametrize("shape", SHAPES[:2], ids=str)

@@ -119,8 +119,10 @@ async def _run_stop(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
         hold = await cluster.stacks.stop(arguments.stack, *arguments.services, wait=False)
-        for name in hold.services:
+        for name in hold.changed:
             print(f"Stopping service {name}", flush=True)
+        if not hold.changed:
+            print("Nothing to stop", flush=True)
         return await _follow_hold(cluster, hold, waiter, "stop")
 
 
@@ -128,8 +130,10 @@ async def _run_start(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
         hold = await cluster.stacks.start(arguments.stack, *arguments.services, wait=False)
-        for name in hold.services:
+        for name in hold.changed:
             print(f"Starting service {name}", flush=True)
+        if not hold.changed:
+            print("Nothing to start", flush=True)
         return await _follow_hold(cluster, hold, waiter, "start")
 
 

@@ -36,6 +36,8 @@ def write_hold(request: HoldStackRequest, what: str, transaction: Transaction) -
             transaction.update(as_started(transaction, service, now_ms))
         if request.stop or not service.is_retiring:  # the release that goes on may remove it
             response.services.append(name_of(service))
+            if request.stop != is_stopped(service):
+                response.changed.append(name_of(service))
 
     edited = copy_of(stack)
     if request.stop and not request.services:
