@@ -56,7 +56,7 @@ from orch_model.builds.spec import Build, BuildResult
 from orch_model.ingress.listing import ServiceRoute
 from orch_model.status.examination import Examination
 from orch_model.status.explanation import Explanation, Step
-from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
+from orch_model.status.problem import ClusterProblem, Impact, Repair, RepairKind, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import (
@@ -109,6 +109,7 @@ __all__ = [
     "Explanation",
     "FailedPrecondition",
     "Images",
+    "Impact",
     "Internal",
     "InvalidArgument",
     "Job",

@@ -13,8 +13,7 @@ from orch_model.enums import enum_word
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, task_names
 from orch_model.status.explanation import Explanation, Kind, explain, related_ids
 from orch_model.status.problem import ClusterProblem, with_causes
-from orch_model.status.problems import concerns_stack, find_problems
-from orch_model.status.shortage_problems import disk_shortages_of
+from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
@@ -63,8 +62,7 @@ def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
     names.update(map(snapshot.stack_name, snapshot.services.values()))
     if stack not in names and snapshot.info.raft_index:  # A manager without any state cannot tell.
         raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
-    disks = disk_shortages_of(snapshot, stack)
-    return with_causes(problems, lambda each: concerns_stack(each, stack) or each.key in disks)
+    return with_causes(problems, lambda each: bool(each.affected({stack})))
 
 
 async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_id: str) -> Snapshot:

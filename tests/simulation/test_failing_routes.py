@@ -60,7 +60,8 @@ def test_an_outage_is_named_once(figures: dict[str, int], severity: Severity, ca
         for second in range(220):
             await asyncio.sleep(1)
             found = problems(cluster)
-            decision = decide(record, timers, list(found.values()), second * 1000)
+            present = list(found.values())
+            decision = decide(record, timers, present, second * 1000, all_problems=present)
             record, timers = NotificationRecord(open=decision.open), decision.timers
             messages += [second] if decision.announce or decision.clear else []
             versions.add(cluster.web.meta.version_index)

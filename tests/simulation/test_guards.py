@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -16,11 +17,13 @@ from orch_manager.store.transaction import Transaction
 from orch_model.ingress.guards import assigned_guards, assigned_routes
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import is_listed
+from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import HostGuard, Secret, Service
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from simulation.reports import problems, snapshot
 from simulation.route_rig import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
 
 pytestmark = pytest.mark.promise
@@ -504,3 +507,30 @@ async def test_an_external_secret_does_not_return_either(world: World) -> None:
     await world.settle()
     await world.roll_back_stack(to=1)
     assert passwords(world) == "ann:two"
+
+
+@simulated
+async def test_a_team_learns_that_the_login_of_the_administrators_blocks_its_host(world: World) -> None:
+    """It learns nothing about that service, and other teams learn nothing at all."""
+
+    async def status() -> list[ClusterProblem]:
+        await asyncio.sleep(5)
+        assert "a.test" not in str(await world.call("ClusterInfo", control.ClusterInfoRequest(), EVIL))
+        info = await world.call("ClusterInfo", control.ClusterInfoRequest(), SHOP)
+        own = {each.id: each for each in world.cluster.store.all(Service) if each.team == "shop"}
+        return find_problems(replace(snapshot(world.cluster), info=info, services=own))
+
+    await world.allow("shop", "a.test")
+    await world.allow("evil")
+    await world.deploy("private", web=web("auth.test"))
+    await world.deploy(user=SHOP, web=web(LOGIN))
+    assert not await status()
+    await world.cluster.scale("private_web", 0)
+    (problem,) = await status()
+    assert problem.summary == "admits nobody to a.test"
+    assert "private" not in str(problem)
+    in_full = problems(world.cluster)[problem.key]
+    assert "private_web" in in_full.cause
+    assert in_full.impact == problem.impact
+    await world.call("RemoveStack", control.RemoveStackRequest(name="private"))
+    assert await status() == [problem]

@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_model.backups.causes import TARGET_CAUSES, Cause
 from orch_model.backups.repositories import STATE, subject_of, volume_of
-from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
+from orch_model.status.problem import ClusterProblem, Impact, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.policies import record_name, slot_patterns
 from orch_proto.backups_pb2 import BackupRecord
@@ -83,6 +83,7 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
         advice,
         "orch backup run",
         since_unix_ms=min(record.failure.since_unix_ms for record in records),
+        impact=Impact(None, "has failed"),
     )
 
 

@@ -35,7 +35,7 @@ from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.problem import ClusterProblem, with_causes
-from orch_model.status.problems import NO_LEADER, concerns_stack, find_problems
+from orch_model.status.problems import NO_LEADER, find_problems
 from orch_model.status.service_wording import refusal_text
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -190,10 +190,10 @@ def _slot_key(task: Task) -> tuple[str, Slot]:
 def _concerns(problem: ClusterProblem, subject: _Subject) -> bool:
     if problem.key == NO_LEADER:
         return True  # everything else may be out of date
-    if (problem.kind, problem.name) == (subject.kind, subject.name):
+    if problem.is_about(subject.kind, subject.name):
         return True
     if subject.kind == "stack":
-        return concerns_stack(problem, subject.name)
+        return bool(problem.affected({subject.name}))
     if subject.kind == "node":
         return problem.caused_by == f"node/{subject.id}"
     return problem.kind in ("service", "container") and problem.name == subject.service_name

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
 
 from orch_model.ingress.guards import (
     REBIND_ADVICE,
@@ -13,15 +15,17 @@ from orch_model.ingress.guards import (
     owner_name,
     owner_team,
 )
-from orch_model.ingress.logins import login_target, why_not_asked
+from orch_model.ingress.logins import LoginTarget, login_target, why_not_asked
 from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
-from orch_model.status.problem import ClusterProblem
+from orch_model.status.problem import ClusterProblem, Impact
 from orch_model.status.route_problems import problem_of_service
 from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Service
+
+_ASK_ADMIN: Final = "Ask an admin, whose `orch status` says why."
 
 
 def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
@@ -39,23 +43,45 @@ def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         if guarded is None or not (name := login_host(guarded.guards[host].guard)):
             continue
         candidates = [*by_host.get(name, ()), *by_host.get(wildcard_of(name), ())]
-        if trouble := _login_trouble(snapshot, guarded, host, candidates):
-            yield problem_of_service(snapshot, guarded, Finding(f"login/{host}", f"admits nobody to {host}", *trouble))
+        if problem := login_problem(snapshot, guarded, host, login_target(guarded.guards[host].guard, candidates)):
+            yield problem
+
+
+def has_foreign_login(guarded: Service, host: str) -> bool:
+    """Returns whether the login of a host is bound to an owner that the team of its service cannot see."""
+    stored = guarded.guards[host]
+    return bool(stored.guard.login) and guarded.team not in ("", owner_team(stored.login_owner))
+
+
+def login_problem(snapshot: Snapshot, guarded: Service, host: str, target: LoginTarget | None) -> ClusterProblem | None:
+    """Returns the problem of a host whose login leads to `target`, if that cannot answer."""
+    summary = f"admits nobody to {host}"
+    trouble = _login_trouble(snapshot, guarded, host, target)
+    impact = None
+    if has_foreign_login(guarded, host):
+        cause = f"its login {guarded.guards[host].guard.login}, which is outside the team, cannot answer"
+        impact = Impact(frozenset({snapshot.stack_name(guarded)}), summary, cause, _ASK_ADMIN)
+        # A team's snapshot lacks that service, so a manager has looked at it.
+        if snapshot.info.team and host not in snapshot.info.blocked_hosts:
+            return None
+        if snapshot.info.team and target is None:
+            trouble = cause, _ASK_ADMIN
+    if trouble is None:
+        return None
+    return replace(problem_of_service(snapshot, guarded, Finding(f"login/{host}", summary, *trouble)), impact=impact)
 
 
 def _login_trouble(
-    snapshot: Snapshot, guarded: Service, host: str, candidates: Sequence[Service]
+    snapshot: Snapshot, guarded: Service, host: str, target: LoginTarget | None
 ) -> tuple[str, str] | None:
     """Returns the cause and the advice."""
     stored = guarded.guards[host]
     subject = f"its login {stored.guard.login}"
-    target = login_target(stored.guard, candidates)
     if not may_decide_for(owner_key(target.service) if target else stored.login_owner, guarded):
         return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
     if target is None:
-        is_hidden = snapshot.info.team not in ("", owner_team(stored.login_owner))
         advice = f"Deploy the login service with that route. If it is in a new stack, then {REBIND_ADVICE}."
-        return None if is_hidden else (f"{subject} leads to no service", advice)
+        return f"{subject} leads to no service", advice
     found = target.service
     if owner_key(found) != stored.login_owner:
         cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the guard was set"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import Literal
@@ -41,6 +42,18 @@ class Repair:
 
 
 @dataclass(frozen=True, slots=True)
+class Impact:
+    """What a problem that lies outside some stacks means for them. Its texts name nothing of any other stack."""
+
+    #: The names of those stacks, or None for all.
+    stacks: frozenset[str] | None
+    #: These three replace the texts of the problem for readers who may know only of those stacks.
+    summary: str
+    cause: str = ""
+    advice: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterProblem:
     """Something that needs attention. Its texts may come from tasks and nodes, so they must be escaped."""
 
@@ -71,6 +84,20 @@ class ClusterProblem:
     task_id: str = ""
     #: The change that `advice` or `command` proposes, if the web page can make it.
     repair: Repair | None = field(default=None, kw_only=True)
+    #: The stacks that it affects from outside, if any.
+    impact: Impact | None = field(default=None, kw_only=True)
+
+    def is_about(self, kind: str, name: str) -> bool:
+        """Returns whether this object has the problem."""
+        return (self.kind, self.name) == (kind, name)
+
+    def affected(self, stacks: AbstractSet[str]) -> AbstractSet[str]:
+        """Returns those of the named stacks whose status, page and notifications have this problem."""
+        if self.impact is None:
+            return stacks & {self.stack}
+        if self.impact.stacks is None:
+            return stacks
+        return stacks & {self.stack, *self.impact.stacks}
 
 
 def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterProblem], bool]) -> list[ClusterProblem]:

@@ -9,11 +9,12 @@ from typing import Final, get_args
 
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_rollback, version_has_run
-from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
+from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
 from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
     ClusterProblem,
+    Impact,
     ProblemKind,
     Repair,
     RepairKind,
@@ -44,8 +45,6 @@ __all__ = [
     "ClusterProblem",
     "Settled",
     "Severity",
-    "concerns_all_stacks",
-    "concerns_stack",
     "find_problems",
 ]
 
@@ -108,16 +107,6 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
     ]
     unique = {each.key: each for each in found}.values()
     return sorted(unique, key=lambda each: (-each.severity, _KINDS.index(each.kind), each.name, each.key))
-
-
-def concerns_stack(problem: ClusterProblem, stack: str) -> bool:
-    """Returns whether a problem is shown for the stack with this name. So are its causes."""
-    return problem.stack == stack or concerns_all_stacks(problem)
-
-
-def concerns_all_stacks(problem: ClusterProblem) -> bool:
-    """Returns whether a problem of the cluster may hide those of any stack."""
-    return problem.key in (NO_LEADER, BROKEN_TARGET)
 
 
 def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> ClusterProblem | None:
@@ -203,6 +192,7 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             sentence(info.no_leader_advice),
             "orch --stale cluster info",
             since_unix_ms=snapshot.now_unix_ms - info.no_leader_for_ms,
+            impact=Impact(None, "has no leader"),
         )
     elif len(voters) > 1 and not info.tolerates:  # a single manager is a choice
         yield ClusterProblem(

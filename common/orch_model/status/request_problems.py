@@ -81,7 +81,7 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
         key = f"service/{name}/requests"
         causes = _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
         caused_by = next((each for each in causes if each in by_key and not _follows(each, key, by_key)), "")
-        has_outside_cause = bool(caused_by) and not caused_by.startswith(f"service/{name}/")
+        has_outside_cause = bool(caused_by) and not by_key[caused_by].is_about("service", name)
         repair = None
         if _follows_release(service, worst) and not has_outside_cause:
             advice += f" It began after an update, which `orch service rollback {quote(name)}` undoes."
@@ -219,7 +219,7 @@ def _possible_causes(
         yield f"stack/{stack}/stopped"
     if fails_requests(service):
         yield f"service/{name}/update"
-    yield from (each.key for each in of_stack if (each.kind, each.name) == ("service", name) and _explains(each, route))
+    yield from (each.key for each in of_stack if each.is_about("service", name) and _explains(each, route))
     if route.node_id in snapshot.down:
         yield f"node/{route.node_id}"
     members = [service]

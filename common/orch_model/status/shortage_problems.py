@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from shlex import quote
 from typing import Final, NamedTuple
 
+from orch_model.services.modes import slot_of
+from orch_model.services.releases import active_specs
 from orch_model.shortages import RESOURCES, is_full_disk, used_percent
-from orch_model.status.problem import ClusterProblem, Severity
+from orch_model.status.problem import ClusterProblem, Impact, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Consumer, Node, Shortage
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Capacity
@@ -22,6 +25,7 @@ class _Wording(NamedTuple):
     command: str = "orch system df --node {node}"
 
 
+_ASK_ADMIN: Final = "Ask an admin to make room on the node."
 _STATS: Final = "orch stats --no-stream"
 _SEARCH: Final = "Find the files on that host with `{du}`, and delete some or enlarge the disk."
 _ANY_DISK: Final = _Wording("other data", "Delete what is not needed, or enlarge the disk.")
@@ -64,21 +68,32 @@ _NAMED_KINDS: Final = ("volume", "service", "container")
 
 def shortage_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields the shortages of the nodes that are up."""
-    for node in snapshot.nodes.values():
-        if node.description.shortages and node.id not in snapshot.down:
-            for shortage in node.description.shortages:
-                if shortage.capacity.resource in RESOURCES:
-                    yield _problem(node, snapshot.node_name(node.id), shortage)
+    nodes = [node for node in snapshot.nodes.values() if node.description.shortages and node.id not in snapshot.down]
+    stacks = _stacks_with_volumes(snapshot) if nodes else {}
+    for node in nodes:
+        for shortage in node.description.shortages:
+            if shortage.capacity.resource not in RESOURCES:
+                continue
+            problem = _problem(node, snapshot.node_name(node.id), shortage)
+            if shortage.capacity.resource != "memory" and node.id in stacks:
+                impact = Impact(frozenset(stacks[node.id]), problem.summary, advice=_ASK_ADMIN)
+                problem = replace(problem, impact=impact)
+            yield problem
 
 
-def disk_shortages_of(snapshot: Snapshot, stack: str) -> set[str]:
-    """Returns the keys of the shortages on the disks of the nodes where a stack's tasks use volumes."""
-    groups = (snapshot.groups.get(service.id, {}) for service in snapshot.services_by_stack.get(stack, ()))
-    tasks = (task for group in groups for task in group.values())
-    users = (task for task in tasks if any(mount.type == MOUNT_TYPE_VOLUME for mount in task.spec.container.mounts))
-    nodes = filter(None, (snapshot.nodes.get(task.node_id) for task in users))
-    shortages = ((node, each) for node in nodes for each in node.description.shortages)
-    return {_key(node, each) for node, each in shortages if each.capacity.resource != "memory"}
+def _stacks_with_volumes(snapshot: Snapshot) -> dict[str, set[str]]:
+    """Returns the stacks that use volumes on each node, by its ID."""
+    found: dict[str, set[str]] = {}
+    for service in snapshot.services.values():
+        mounts = (mount for spec in active_specs(service) for mount in spec.task.container.mounts)
+        if not any(mount.type == MOUNT_TYPE_VOLUME for mount in mounts):
+            continue
+        # A slot's data is where its last task was placed, even if that has ended. It may have moved there.
+        tasks = sorted(snapshot.groups.get(service.id, {}).values(), key=lambda task: task.meta.created_at_unix_ms)
+        last_nodes = {slot_of(task): task.node_id for task in tasks if task.node_id}
+        for node_id in last_nodes.values():
+            found.setdefault(node_id, set()).add(snapshot.stack_name(service))
+    return found
 
 
 def blocking_shortage(node: Node) -> str:
@@ -124,7 +139,7 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
     if capacity.cannot_grow:
         wording = _WORDINGS["snapshots"]
     elif _is_hidden(largest):
-        wording = fallback._replace(advice="Ask an admin to make room on the node.")
+        wording = fallback._replace(advice=_ASK_ADMIN)
     option = "--inodes" if capacity.resource == "inodes" else "-h"
     du = f"du -x -d2 {option} $(stat -c %m {quote(capacity.path)})"
     return ClusterProblem(

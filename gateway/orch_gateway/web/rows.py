@@ -33,7 +33,7 @@ from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
-from orch_model.status.problems import Settled, concerns_all_stacks, find_problems
+from orch_model.status.problems import ClusterProblem, Settled, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
@@ -83,13 +83,14 @@ class RowTables:
         self._settled.nodes -= nodes
         self._settled.services -= services | _with_changed_memory_kills(old, new)
         problems = find_problems(new, self._settled)
+        stack_names = {stack.annotations.name for stack in new.stacks.values()}
         known = {id(event) for event in old.events}
         events = [event_row(event) for event in new.events if id(event) not in known]
         values = {
             "now": new.now_unix_ms,
             "stale": failure,
             "cluster": _cluster_row(new.info) | {"slowdown": slowdown(new)},
-            "problems": [asdict(problem) | {"ofAllStacks": concerns_all_stacks(problem)} for problem in problems],
+            "problems": [_problem_row(problem, stack_names) for problem in problems],
         }
         tables = {
             "nodes": self._convert("nodes", nodes, new.nodes, _node_row),
@@ -126,6 +127,12 @@ class RowTables:
             if row != rows.get(object_id):
                 rows[object_id] = changes[object_id] = row
         return changes
+
+
+def _problem_row(problem: ClusterProblem, stack_names: set[str]) -> Json:
+    row = asdict(problem) | {"stacks": sorted(problem.affected(stack_names))}
+    del row["impact"]
+    return row
 
 
 def _changed(old: Mapping[str, object], new: Mapping[str, object]) -> set[str]:

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import io
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -31,15 +31,18 @@ from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import CURRENT, LOST, has_usable_copy, known_state
+from orch_manager.store.guards import routed_login
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.findings import upgrade_findings
 from orch_model.compatibility import is_converted
 from orch_model.nodes import node_problems, node_status
+from orch_model.status.guard_problems import has_foreign_login, login_problem
+from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Cluster, Network, Node, Stack, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_rpc import backups
 from orch_rpc.authorization import current_call
 from orch_rpc.caller_categories import is_admin
@@ -253,6 +256,8 @@ class ClusterApi:
         )
         troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
         response.failover_troubles.extend(islice(troubles, _LEFT_BEHIND_VOLUMES))
+        if team := current_call().caller.team:
+            response.blocked_hosts.extend(sorted(set(self._blocked_hosts(team))))
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")
@@ -261,6 +266,23 @@ class ClusterApi:
         response.nodes_by_state.update(Counter(node_status(node) for node in nodes))
         response.tasks_by_state.update(self._census.by_state())
         return response
+
+    def _blocked_hosts(self, team: str) -> Iterator[str]:
+        """Yields the hosts of a team that admit nobody because of a login service that it cannot see."""
+        for service in self._store.find(Service, team=team):
+            for host, stored in service.guards.items():
+                if not has_foreign_login(service, host):
+                    continue
+                target = routed_login(self._store, stored.guard)
+                snapshot = self._snapshot_of(target.service) if target else Snapshot(self._clock.unix_ms())
+                if login_problem(snapshot, service, host, target):
+                    yield host
+
+    def _snapshot_of(self, service: Service) -> Snapshot:
+        tasks = {task.id: task for task in self._store.find(Task, service_id=service.id)}
+        found = (self._store.get(Node, task.node_id) for task in tasks.values())
+        nodes = {node.id: node for node in found if node}
+        return Snapshot(self._clock.unix_ms(), nodes=nodes, services={service.id: service}, tasks=tasks)
 
     def _left_behind(self) -> list[VolumeCopy]:
         copies = (

@@ -14,7 +14,6 @@ from typing import TypeVar
 from orch_manager.notifications.decisions import Timers, decide, root_key
 from orch_manager.notifications.messages import messages_for
 from orch_model.compatibility import is_converted
-from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_proto.objects_pb2 import Announcement, Cluster, Destination, Notification, NotificationRecord
 
@@ -35,7 +34,7 @@ def decide_for_all(
     for each in destinations:
         own = NotificationRecord(open=_sent_to(each, record.open), cleared=_sent_to(each, record.cleared))
         view = _view_of(each, problems, {announced.key for announced in own.open})
-        decisions[each.id] = decide(own, timers.get(each.id, {}), view, now_ms)
+        decisions[each.id] = decide(own, timers.get(each.id, {}), view, now_ms, all_problems=problems)
     messages = _merged({key: messages_for(each, cluster, now_ms) for key, each in decisions.items()})
     new = NotificationRecord(
         open=_merged({key: each.open for key, each in decisions.items()}),
@@ -55,22 +54,30 @@ def _view_of(
     """Returns the problems that a destination asks for. One that it knows stays, even if it becomes less severe."""
     present = {each.key: each for each in problems}
     stacks = set(destination.stacks)
-    in_scope = {key: each for key, each in present.items() if not stacks or each.stack in stacks}
-    if stacks and BROKEN_TARGET in present:
-        # It stands for the failed backups of all stacks, and its details name their volumes.
-        in_scope[BROKEN_TARGET] = replace(present[BROKEN_TARGET], summary="has failed", cause="", advice="")
+    in_scope = present
+    if stacks:
+        in_scope = {key: _told_to_stacks(each) for key, each in present.items() if each.affected(stacks)}
     least = Severity.CRITICAL if destination.only_critical else Severity.WARNING
     wanted = {key: each for key, each in in_scope.items() if each.severity >= least or key in announced}
+    # A stack hears of its outage and its recovery, however long a cause outside it lasts.
+    causes = {key for key, each in wanted.items() if not stacks or each.stack in stacks}
     for key, problem in wanted.items():
-        if problem.caused_by in wanted or problem.caused_by not in present:
+        if problem.caused_by in causes or problem.caused_by not in present:
             continue
         root = present[root_key(problem, present)]
-        if root.key in wanted:
+        if root.key in causes:
             wanted[key] = replace(problem, caused_by=root.key)
         elif root.key in in_scope or root.kind == "node":
             # Only the summary: the details of a node's problem may name other stacks.
-            wanted[key] = replace(problem, cause=f"{root.name} {root.summary}; {problem.cause}")
+            summary = in_scope.get(root.key, root).summary
+            wanted[key] = replace(problem, cause=f"{root.name} {summary}; {problem.cause}", caused_by="")
     return list(wanted.values())
+
+
+def _told_to_stacks(problem: ClusterProblem) -> ClusterProblem:
+    """The leader sees everything, so the full texts may name the objects of others."""
+    impact = problem.impact
+    return replace(problem, summary=impact.summary, cause=impact.cause, advice=impact.advice) if impact else problem
 
 
 def _sent_to(destination: Destination, announcements: Iterable[Announcement]) -> list[Announcement]:

@@ -48,8 +48,15 @@ class Decision:
     timers: Timers
 
 
-def decide(record: NotificationRecord, timers: Timers, problems: Sequence[ClusterProblem], now_ms: int) -> Decision:
-    """Compares the present problems, worst first, with those that were announced."""
+def decide(
+    record: NotificationRecord,
+    timers: Timers,
+    problems: Sequence[ClusterProblem],
+    now_ms: int,
+    *,
+    all_problems: Sequence[ClusterProblem],
+) -> Decision:
+    """Compares a destination's share of `all_problems`, worst first, with those that were announced to it."""
     known = {each.key: each for each in record.open}
     problems = list(_detach_late_outages(problems, known, now_ms))
     present = {problem.key: problem for problem in problems}
@@ -65,7 +72,7 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
         if wait_ms and not is_known_consequence:
             waits_ms[problem.key] = wait_ms
     trends = [(_concern(key), _Trend.TROUBLED) for key in waits_ms]
-    trends += [(concern, _Trend.RECOVERED) for concern in _recovered(known, present)]
+    trends += [(concern, _Trend.RECOVERED) for concern in _recovered(known, present, all_problems)]
     timers = {trend: min(timers.get(trend, now_ms), now_ms) for trend in trends}  # the clock may have been set back
 
     left_ms = {key: timers[_concern(key), _Trend.TROUBLED] + wait_ms - now_ms for key, wait_ms in waits_ms.items()}
@@ -161,9 +168,11 @@ def _concern(key: str) -> str:
     return f"{kind}/{name}" if kind in ("service", "container") and not topic.startswith(_SEPARATE_TOPICS) else key
 
 
-def _recovered(announced: Collection[str], present: Collection[str]) -> set[str]:
+def _recovered(
+    announced: Collection[str], present: Collection[str], all_problems: Sequence[ClusterProblem]
+) -> set[str]:
     """Returns the concerns that have no problem left. Those of a failed node wait until it can report them."""
-    silent = tuple(f"{key}/" for key in present if key.rpartition("/")[0] == "node")
+    silent = tuple(f"{each.key}/" for each in all_problems if each.key.rpartition("/")[0] == "node")
     troubled = set(map(_concern, present))
     # A service that runs again has not recovered while its requests fail.
     troubled |= {key.removesuffix("/requests") for key in troubled}

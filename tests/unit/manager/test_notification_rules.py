@@ -9,19 +9,22 @@ import pytest
 from orch_manager.notifications.audiences import decide_for_all
 from orch_manager.notifications.decisions import Timers
 from orch_manager.notifications.messages import without_output
+from orch_model.backups.causes import Cause
+from orch_model.backups.repositories import repository_of
 from orch_model.compatibility import SCHEMA_VERSION
-from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.problems import ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import Cluster, Destination, Notification, NotificationRecord, Service, Task
+from orch_proto.objects_pb2 import Cluster, Destination, Notification, NotificationRecord, Service, Stack, Task
 from orch_proto.types_pb2 import (
     FAILURE_REASON_HOOK,
     FAILURE_REASON_UNHEALTHY,
+    MOUNT_TYPE_VOLUME,
     TASK_STATE_FAILED,
     TASK_STATE_RUNNING,
     TASK_STATE_STARTING,
     FailureReason,
 )
+from unit.status.snapshots import healthy
 
 NODE = ClusterProblem("node/2", Severity.CRITICAL, "node", "node-2", "is down", "no heartbeat", command="orch node ls")
 OTHER = replace(NODE, key="node/3", name="node-3")
@@ -266,7 +269,29 @@ def test_the_output_of_health_checks_and_hooks_stays_in_the_cluster(reason: Fail
 def test_a_stacks_destination_hears_of_a_broken_backup_target() -> None:
     """That problem stands for the stack's own failed backups. Its details name the volumes of others."""
     time = Timeline(Destination(id="shop", stacks=["shop"]))
-    time.lasts(60, ClusterProblem(BROKEN_TARGET, Severity.WARNING, "cluster", "backup target", "bank", "bank", "bank"))
+    snapshot = Snapshot(0)
+    failure = {"code": Cause.DENIED, "why": "bank", "advice": "bank"}
+    snapshot.info.troubled_backups.add(id=repository_of("bank"), failure=failure)
+    time.lasts(60, *find_problems(snapshot))
     time.lasts(100)
     assert time.types("shop") == ["warning", "success"]
     assert not [each for each in time.sent if "shop" in each.destination_ids and "bank" in each.title + each.body]
+
+
+def test_a_stacks_destination_hears_of_the_full_disk_of_its_volume() -> None:
+    """Not of who fills it. Its outage still has messages of its own, and a power cut does not empty the disk."""
+    snapshot = replace(healthy(replicas=1), stacks={"k": Stack(id="k", annotations={"name": "shop"})})
+    snapshot.services["s"].stack_id = "k"
+    snapshot.services["s"].spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data")
+    shortage = snapshot.nodes["n1"].description.shortages.add(capacity={"resource": "space", "used": 97, "free": 3})
+    shortage.consumers.add(kind="volume", name="bank_data", amount=90)
+    (disk,) = find_problems(snapshot)
+    time = Timeline(Destination(id="shop", stacks=["shop"]), Destination(id="blog", stacks=["blog"]))
+    time.lasts(100, disk)
+    time.lasts(100, replace(DB, stack="shop", caused_by=disk.key), disk)
+    time.lasts(100, disk)
+    time.lasts(400, replace(NODE, key="node/n1"))
+    assert (time.types("shop"), time.types("blog")) == (["warning", "failure", "success"], [])
+    time.lasts(100)
+    assert time.types("shop")[3:] == ["success"]
+    assert "bank" not in str([each for each in time.sent if "shop" in each.destination_ids])

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orch._status import find_status
+from orch_gateway.web.rows import RowTables
 from orch_model.bounds.check import violations
 from orch_model.shortages import hide_consumers
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, Consumer, Stack
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Consumer, Stack, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Capacity
 from unit.status.snapshots import healthy, only
 
@@ -84,7 +85,14 @@ def test_a_stack_is_not_well_while_the_disk_of_its_volume_is_full() -> None:
     snapshot.services["s"].stack_id = "k"
     snapshot = replace(snapshot, stacks={"k": Stack(id="k", annotations={"name": "shop"})})
     task = snapshot.tasks["t1"]
-    task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data")
+    snapshot.services["s"].spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data")
     assert not find_status(replace(snapshot), "shop")
     task.node_id = "n2"
     assert [each.name for each in find_status(replace(snapshot), "shop")] == ["node-2"]
+    (row,) = RowTables().update(replace(snapshot), "")["problems"]
+    assert row["stacks"] == ["shop"]
+    moved = Task()
+    moved.CopyFrom(task)
+    moved.id, moved.node_id = "t2", "n1"
+    moved.meta.created_at_unix_ms += 1
+    assert not find_status(replace(snapshot, tasks={"t1": task, "t2": moved}), "shop")

@@ -22,7 +22,7 @@ const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"]
 
 const BAD_OUTCOMES = ["failed", "paused", "rolled back"];
 
-const stackProblems = (name) => problems.value.filter((problem) => problem.stack === name || problem.ofAllStacks);
+const stackProblems = (name) => problems.value.filter((problem) => problem.stacks.includes(name));
 
 /** The user can do nothing about a monitor period, so it is not worth a word of its own. */
 const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "in progress" : outcome);
@@ -47,7 +47,7 @@ function StackRow({ stack, hasTeams }) {
   const [current] = stack.versions;
   const all = servicesOf(stack.name);
   const sum = (key) => all.reduce((total, service) => total + (service.completed === null ? service[key] : 0), 0);
-  const found = stackProblems(stack.name).filter((problem) => !problem.ofAllStacks); // they would fill every row
+  const found = stackProblems(stack.name).filter((problem) => problem.kind !== "cluster"); // they would fill every row
   const isChanging = all.some((service) => serviceLevel(service) === "change");
   const activity = isChanging ? "change" : "fine";
   const level = found.length ? problemLevel(found[0]) : activity;
