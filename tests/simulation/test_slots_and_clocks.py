@@ -13,12 +13,13 @@ from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.services import restart
 from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import Spec
 from orch_proto.dispatcher_pb2 import StatusBatch
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
 from orch_rpc.errors import OrchError
 from simulation import bare_loops
-from simulation.shop_rig import FIRST, GLOBAL, V2, Cluster, deployed, programs, shop
+from simulation.shop_rig import FIRST, GLOBAL, V2, Cluster, deployed, programs, request, shop
 from simulation.virtual_time import LoopClock, run
 
 ONE = "mode {replicated {replicas: 1}}"
@@ -87,9 +88,14 @@ def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offse
             if new_leader:
                 await cluster.stop()
             step_clock(monkeypatch, offset_ms)
-            await (cluster.start() if new_leader else cluster.scale("shop_web", 2))
+            if new_leader:
+                await cluster.start()
+            else:  # A label makes the leader look at the service. Unlike a trial, it does not end the delay.
+                spec = Spec(service=cluster.web.spec)
+                spec.service.annotations.labels["a"] = "b"
+                await request(cluster, spec=spec, wait_s=0)
             await asyncio.sleep(10)
-            assert len(programs(cluster)) == (0 if new_leader else 1)
+            assert not programs(cluster)
             await cluster.converge(within_s=15)
 
     run(scenario())
