@@ -44,6 +44,12 @@ ACCESS_FIELDS: Final = {
     "host": "%[var(txn.host)]",
     "path": "%[var(txn.path)]",
 }
+#: The description of a process that has the `preparing_config`.
+PREPARING: Final = "preparing"
+_LISTENERS: Final = f"""\
+bind "$HTTP_SOCKETS"
+  bind "$HTTPS_SOCKETS" ssl crt-list {CERTIFICATE_LIST} strict-sni alpn h2,http/1.1
+  bind "$SUCCESSOR_SOCKET" accept-proxy"""
 _MAX_THREADS: Final = 8
 _TO_SUCCESSOR: Final = f'"unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0'
 _SUCCESSOR_SERVER: Final = f"server {SUCCESSOR} {_TO_SUCCESSOR}"
@@ -158,9 +164,7 @@ defaults clients
   option abortonclose
 
 frontend web from clients
-  bind "$HTTP_SOCKETS"
-  bind "$HTTPS_SOCKETS" ssl crt-list {CERTIFICATE_LIST} strict-sni alpn h2,http/1.1
-  bind "$SUCCESSOR_SOCKET" accept-proxy
+  {_LISTENERS}
   log ring@{LOG_RING} len 4096 local0 notice
   log-format "access {" ".join(ACCESS_FIELDS.values())}"
   acl trusted var(txn.client),map_ip({TRUSTED_MAP}) -m found
@@ -349,6 +353,16 @@ def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
         f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",  # read last, so errors in others are still printed
     }
+
+
+def preparing_config(text: str) -> str:
+    """Returns the main file for a process that has no routes or certificates yet, and so must not take clients.
+
+    They wait in the backlog of the ports until it reloads. HAProxy cannot start with a paused frontend.
+    """
+    # It accepts certificates only for a list that some listener uses.
+    private = f'bind "$SUCCESSOR_SOCKET" ssl crt-list {CERTIFICATE_LIST} strict-sni'
+    return f"{text.replace(_LISTENERS, private)}\nglobal\n  description {PREPARING}\n"
 
 
 def server_options(server: ServerKey) -> str:

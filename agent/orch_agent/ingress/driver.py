@@ -139,6 +139,8 @@ class Driver:
         self._network = network
         self._counted = counted
         self._on_final = on_final
+        #: Whether the process takes no clients; see `config.preparing_config`.
+        self.is_preparing = True
         #: The backends that are in use, by name, and the names of the others.
         self.backends: dict[str, Backend] = {}
         self.free: list[str] = []
@@ -155,6 +157,7 @@ class Driver:
 
     async def read(self) -> None:
         """Reads the state from HAProxy."""
+        self.is_preparing = (await self.api.info()).get("description") == config.PREPARING
         for each in self.maps.values():
             await each.read()
         await self.certificates.read()

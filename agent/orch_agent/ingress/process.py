@@ -187,6 +187,7 @@ class HaproxyProcess:
             os.chown(directory, -1, haproxy.group_id)
             directory.chmod(mode)
         files = dict.fromkeys((*MAPS, config.CERTIFICATE_LIST), "") | self._fixed
+        files[CONFIG_FILE] = config.preparing_config(self._fixed[CONFIG_FILE])
         files.update(config.backend_file(f"b{number}") for number in range(self._options.backends))
         files[LAUNCH_FILE] = self._launch(haproxy)  # last, because it marks HAProxy as enabled
         for name, text in files.items():
@@ -206,19 +207,24 @@ class HaproxyProcess:
 
     def reload_reason(self, info: dict[str, str]) -> str:
         """Returns why the process with this ``show info`` is outdated, or an empty string."""
+        if info.get("description") == config.PREPARING:
+            return "it has its first routes"
         if self._haproxy is not None and info["Version"] != self._haproxy.version:
             return "another version is installed"
         # `config.fixed_files` puts a checksum of the configuration into its description.
         is_same = f"description {info.get('description')}\n" in self._fixed[CONFIG_FILE]
         return "" if is_same else "orch's configuration has changed"
 
+    def write_config(self) -> None:
+        """Writes this agent's configuration, which takes effect with the next reload."""
+        for name, text in self._fixed.items():
+            self.files.write(name, text)
+
     async def reload(self, api: RuntimeApi, reason: str) -> bool:
         """Reloads HAProxy, and returns whether a new process has taken over. If not, the old one keeps serving."""
         if time.monotonic() < self._no_reload_until_s:
             return False
         log.info("ingress.reloading", why=reason)
-        for name, text in self._fixed.items():
-            self.files.write(name, text)
         deadline_s = time.monotonic() + self._options.start_ms / 1000
         is_signalled = False
         while (await api.info())["Stopping"] == "0":

@@ -92,8 +92,8 @@ class Ingress:
 
     @property
     def is_serving(self) -> bool:
-        """Whether the agent is connected to a running HAProxy."""
-        return self._driver is not None
+        """Whether the agent is connected to an HAProxy that takes clients."""
+        return self._driver is not None and not self._driver.is_preparing
 
     def serves(self, call: RoutesServedCall) -> bool:
         """Returns whether HAProxy has the routes, guards and certificates that a client waits for."""
@@ -240,12 +240,12 @@ class Ingress:
             return not self.process.is_enabled
         services = self._assigned().services
         await driver.guard_routes([services[key] for key in self._changed if key in services])  # before a reload
+        if driver.is_preparing and not await self._update(driver):  # the reload that follows lets clients in
+            return False
         if (is_new or check_process) and not await self._is_current(driver):
             return False
         if not await self._update(driver):
             return False
-        if is_new and is_wanted:
-            await driver.api.ask("enable frontend web")
         if not is_wanted and not driver.backends:
             await self._terminate()
         return True
@@ -338,8 +338,6 @@ class Ingress:
         self._network.haproxy_user_id = (self.process.files.directory / SUCCESSOR_SOCKET).stat().st_uid
         await api.follow(config.LOG_RING, self._report_line)
         await driver.read()
-        if not driver.backends:
-            await api.ask("disable frontend web")  # clients wait for the routes and certificates, and get no errors
         if self._counted_pid is None:
             await driver.samples()  # sets the baseline, so that requests under an earlier agent do not count again
         elif self._counted_pid != info["Pid"]:
@@ -361,6 +359,7 @@ class Ingress:
         if not reason:
             return True
         driver.save()  # a newer configuration needs its own maps, and backends in its own form
+        self.process.write_config()
         return not await self._reload(driver, reason)
 
     async def _reload(self, driver: Driver, reason: str) -> bool:

@@ -38,6 +38,20 @@ async def test_reload(rig: Rig) -> None:
     assert await tunnel.reader.readexactly(1) == b"x"
 
 
+@with_rig(backends=1)
+async def test_the_first_clients_wait_for_the_routes(rig: Rig) -> None:
+    """A new HAProxy fails no handshake and answers no 404, even if it needs more backends or its agent restarts."""
+    assigning = asyncio.create_task(rig.assign("web", SHOP, route("a.test"), tasks=["web"]))
+    await until(lambda: rig.managed.enabled)
+    await rig.stop_agent()
+    assigning.cancel()
+    await until(lambda: "HTTPS_SOCKETS" in rig.managed.stored and rig.haproxy.files.has("runtime.sock"))
+    early = asyncio.gather(rig.ask("shop.test/"), rig.ask("http://shop.test/"))
+    await rig.worker()
+    await rig.restart_agent()
+    assert [each.status for each in await early] == [200, 308]
+
+
 @with_rig()
 async def test_life_cycle(rig: Rig) -> None:
     """HAProxy runs without privileges, and only while there is a route. Its last requests finish."""
