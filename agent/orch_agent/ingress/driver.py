@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from orch_agent.errors import LinkRefused
 from orch_agent.ingress import config, desired, sticky
 from orch_agent.ingress.certificate_list import CertificateList
+from orch_agent.ingress.connections import abort_connections
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.dropped import DROPPED, count_dropped, with_dropped_as_errors
@@ -352,8 +353,8 @@ class Driver:
 
     async def _end_dead_requests(self, backend: Backend) -> None:
         due = backend.dead.take_due(time.monotonic())
-        for key in backend.servers:
-            if key.task_id in due:
+        for key, server in backend.servers.items():
+            if key.task_id in due and not abort_connections(server.address, self._network.haproxy_user_id):
                 await self.api.do(f"shutdown sessions server {backend.name}/{key.name}")
 
     async def retire(self, service_id: str) -> None:

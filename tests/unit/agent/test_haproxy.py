@@ -269,8 +269,7 @@ async def test_requests_to_a_dead_node_end(rig: Rig) -> None:
             rig.lost_nodes = frozenset({"192.0.2.1"})
             (on.endpoints if task == "lost" else on.silent).add(task_id=task, data_path_address="192.0.2.1")
         await rig.assign("web", SHOP, tasks=[suspect] if task == "lost" else [], networks=[on])
-        with suppress(EOFError, ConnectionError):
-            assert (await slow).status == 502
+        assert (await slow).status == 502
 
 
 @with_rig()

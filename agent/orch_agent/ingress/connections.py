@@ -1,0 +1,52 @@
+"""Breaks HAProxy's connections to a task, so that it answers their requests as if the task had crashed.
+
+With ``shutdown sessions``, HAProxy 3.0 closes the client's connection instead of sending 502.
+
+Source: sock_diag(7).
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from contextlib import closing, suppress
+from ipaddress import ip_address
+from typing import Final
+
+from orch_kernel import KernelError
+from orch_network.kernel.netlink import NetlinkSocket, Request
+
+_NETLINK_SOCK_DIAG: Final = 4
+_SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
+_ESTABLISHED: Final = 1 << 1
+#: Of inet_diag_req_v2: the family, the protocol, the states and the socket's ID.
+_REQUEST: Final = struct.Struct("=BB2xI48s")
+#: Of inet_diag_msg: the socket's ID and its user.
+_RESPONSE: Final = struct.Struct("=4x48s12xI")
+#: Of a socket's ID: the remote port and address.
+_REMOTE: Final = struct.Struct("!2xH16x16s12x")
+
+
+def abort_connections(address: str, user_id: int) -> int:
+    """Aborts a user's connections to ``IPV4:PORT`` or ``[IPV6]:PORT``, and returns their number.
+
+    That is 0 if the kernel was built without CONFIG_INET_DIAG_DESTROY.
+    """
+    host, _, port = address.rpartition(":")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    remote = _REMOTE.pack(int(port), ip_address(host.strip("[]")).packed)
+
+    def body(socket_id: bytes) -> bytes:
+        return _REQUEST.pack(family, socket.IPPROTO_TCP, _ESTABLISHED, socket_id)
+
+    already_closed = frozenset({errno.ENOENT, errno.ESTALE})
+    count = 0
+    with suppress(KernelError), closing(NetlinkSocket(_NETLINK_SOCK_DIAG)) as netlink:
+        # The kernel filters only by the port.
+        for found in netlink.dump(Request("list connections", _SOCK_DIAG_BY_FAMILY, 0, body(remote))):
+            socket_id, owner = _RESPONSE.unpack_from(found)
+            if owner == user_id and _REMOTE.unpack(socket_id) == _REMOTE.unpack(remote):
+                netlink.execute([Request("abort a connection", _SOCK_DESTROY, 0, body(socket_id), already_closed)])
+                count += 1
+    return count
