@@ -92,8 +92,22 @@ if {{ var(txn.has_new_guard) -m found }} !{{ var(txn.is_question) -m found }}
 TO_TASK: Final = f"""\
 http-request del-header Authorization if {{ var(txn.has_password) -m found }}
   http-request set-timeout server {defaults.ROUTE_LOGIN_MS}ms if {{ var(txn.is_question) -m found }}
-  http-request allow if {{ var(txn.is_question) -m found }}
-  http-response lua.add_login_cookies if {{ var(txn.login_cookies) -m found }}"""
+  http-request allow if {{ var(txn.is_question) -m found }}"""
+
+_MOST_LOGIN_COOKIES: Final = 32
+#: The frontend's last rules for responses, including the proxy's own. HAProxy 2.6 cannot run Lua on those.
+ADD_LOGIN_COOKIES: Final = "\n  ".join(
+    (
+        "http-after-response allow unless { var(txn.login_cookie1) -m found }",
+        # A shared cache must not give the session to others.
+        "http-after-response add-header Cache-Control private",
+        *(
+            f"http-after-response add-header Set-Cookie %[var(txn.login_cookie{number})] "
+            f"if {{ var(txn.login_cookie{number}) -m found }}"
+            for number in range(1, _MOST_LOGIN_COOKIES + 1)
+        ),
+    )
+)
 
 
 def script(hold_ms: int) -> str:

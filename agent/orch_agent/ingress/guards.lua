@@ -155,7 +155,7 @@ local function admit(txn, headers)
       if txn.f:req_fhdr_cnt(name) ~= 1 then return end
     end
   end
-  if headers["set-cookie"] then txn:set_var("txn.login_cookies", table.concat(headers["set-cookie"], "\n")) end
+  for number, cookie in ipairs(headers["set-cookie"] or {}) do txn:set_var("txn.login_cookie" .. number, cookie) end
   txn:set_var("txn.admitted", true)
 end
 
@@ -178,12 +178,6 @@ core.register_action("login", {"http-req"}, function(txn)
   elseif status >= 300 and status < 500 then
     refuse(txn, status, headers, body)
   end
-end)
-
-core.register_action("add_login_cookies", {"http-res"}, function(txn)
-  for cookie in txn:get_var("txn.login_cookies"):gmatch("[^\n]+") do txn.http:res_add_header("set-cookie", cookie) end
-  -- A shared cache must not give the session to others.
-  txn.http:res_add_header("cache-control", "private")
 end)
 
 core.register_action("compare_guard", {"http-req"}, function(txn)

@@ -80,6 +80,23 @@ async def test_login(rig: Rig) -> None:
     assert (await rig.ask("shop.test/hooks")).status == 200
     assert len(login.questions) == 2
     assert [(await rig.ask("shop.test/", UPGRADE | each)).status for each in ({}, SESSION)] == [302, 101]
+    assert (await rig.ask("shop.test/", UPGRADE | SESSION)).headers["set-cookie"] == "session=new, more=1"
+
+
+@with_rig()
+async def test_a_refreshed_session_survives_an_error(rig: Rig) -> None:
+    """The old cookie may no longer be valid, so the proxy's own response carries the new one."""
+
+    async def crash(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await read_head(reader)
+
+    rig.programs["web"] = crash
+    login = await _start(rig)
+    login.admission += "\r\nSet-Cookie: session=new\r\nSet-Cookie: more=1"
+    response = await rig.ask("shop.test/", SESSION)
+    assert (response.status, response.headers.get("set-cookie")) == (502, "session=new, more=1")
+    assert "private" in response.headers["cache-control"]
 
 
 @pytest.mark.promise
