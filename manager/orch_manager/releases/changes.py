@@ -127,11 +127,26 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
         # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
         if new == old or (new.update, new.rollback) != (old.update, old.rollback):
             edited, _ = with_update_resumed(edited, now_ms)
-    elif new != old and service.update_status.state not in UNFINISHED and not is_waiting(service):
+    elif _outdates_update_status(service, new):
         edited.ClearField("update_status")
     if has_canary(edited) and (is_rollback or not new.HasField("canary")):
         return with_canary_promoted(edited, now_ms)
     return edited
+
+
+def _outdates_update_status(service: Service, new: ServiceSpec) -> bool:
+    """Returns whether a change that needs no rollout makes a service forget its last one."""
+    old, state = service.spec, service.update_status.state
+    if new == old or state in UNFINISHED or is_waiting(service):
+        return False
+    if state == UpdateState.UPDATE_STATE_COMPLETED and effects.changes(old, new).keys() == {"endpoint.routes"}:
+        # After new passwords or a new certificate, the update is still the likely cause of failing requests.
+        return _route_targets(old) != _route_targets(new)
+    return True
+
+
+def _route_targets(spec: ServiceSpec) -> set[tuple[int, int]]:
+    return {(route.port, route.protocol) for route in spec.endpoint.routes}
 
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
