@@ -945,7 +945,7 @@ class RouteTraffic(_message.Message):
 
     @_builtins.property
     def versions(self) -> _containers.MessageMap[_builtins.int, Global___Traffic]:
-        """By the spec_version of the tasks. Only the last few versions that had requests."""
+        """By the spec_version of the tasks. All count from the first request of the latest version."""
 
     def __init__(
         self,

@@ -255,6 +255,27 @@ def test_the_figures_of_all_nodes_add_up_by_version() -> None:
     simulate(scenario)
 
 
+def test_the_figures_of_versions_cover_the_same_period() -> None:
+    """What the stable version has answered before a new one's first request does not count."""
+
+    async def scenario(cluster: Routed) -> None:
+        async def report(*versions: int) -> dict[int, int]:
+            counts = [
+                RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=each, requests=10) for each in versions
+            ]
+            cluster.manager.registry.traffic.record("node1", TrafficReport(counts=counts))
+            (route,) = await cluster.traffic()
+            return {0: route.total.requests} | {key: each.requests for key, each in route.versions.items()}
+
+        await report(0, 1)
+        await cluster.apply(shop(ROUTE + 'task {container {env: "V=2"}}'))
+        assert await report(0, 1) == {0: 20, 1: 10}
+        assert await report(0, 1, 2) == {0: 30, 1: 10, 2: 10}
+        assert await report(0, 1, 2) == {0: 40, 1: 20, 2: 20}
+
+    simulate(scenario)
+
+
 def test_invented_routes_and_versions_take_no_memory() -> None:
     """An ingress node can lie about figures, but cannot make the leader keep more."""
 

@@ -21,7 +21,7 @@ def test_traffic_of_many_versions() -> None:
     """A node may report more versions than the leader keeps."""
 
     async def scenario(cluster: Routed) -> None:
-        counts = [RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=n, requests=1) for n in range(1, 101)]
+        counts = [RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=n, requests=1) for n in range(2, 101)]
         pages = []
         for _ in range(600):
             cluster.manager.registry.traffic.record("node1", TrafficReport(counts=counts))

@@ -77,18 +77,19 @@ class TrafficTable:
             self._gap_s = self._clock.monotonic_s()
 
     def service_changed(self, service_id: str, old: object, new: object) -> None:
-        """Forgets the routes that a service no longer has, and the past of a version that is deployed again."""
+        """Forgets the routes that a service no longer has, and the figures of its versions if it has another."""
         totals = self._totals.pop(service_id, {})
         if not isinstance(new, Service):
             self._last_request_s.pop(service_id, None)
             self._answers.pop(service_id, None)
         elif totals:
-            # Copying frees the memory of deleted versions.
-            totals = {route: deepcopy(totals[route]) for route in totals.keys() & _routes_of(new)}
-            self._totals[service_id] = totals
-            if isinstance(old, Service) and old.spec_version < new.spec_version:
-                for total in totals.values():
-                    total.versions.pop(new.spec_version, None)
+            self._totals[service_id] = {route: totals[route] for route in totals.keys() & _routes_of(new)}
+            if isinstance(old, Service) and old.spec_version != new.spec_version:
+                self._forget_versions(service_id)
+
+    def _forget_versions(self, service_id: str) -> None:
+        totals = self._totals.get(service_id, {})
+        self._totals[service_id] = {key: RouteTraffic(total=route.total) for key, route in totals.items()}
 
     def record_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
         """Adds the reports that a heartbeat carries."""
@@ -104,6 +105,9 @@ class TrafficTable:
         routes_of = cache(lambda service_id: _routes_of(self._reader.get(Service, service_id)))
         counts = [each for each in report.counts if (each.host, each.path) in routes_of(each.service_id)]
         self.record_requests(node_id, {each.service_id for each in counts})
+        for service_id, version in {(each.service_id, each.spec_version) for each in counts}:
+            if self._begins_comparison(service_id, version):
+                self._forget_versions(service_id)
         for each in counts:
             self._add_to_totals(each)
         now_s = self._clock.monotonic_s()
@@ -115,6 +119,13 @@ class TrafficTable:
         recent = [item for item in self._reports.get(node_id, ()) if item.at_s > now_s - _WINDOW_S]
         latest = _Received(now_s, TrafficReport(period_ms=report.period_ms, counts=counts))
         self._reports[node_id] = [*recent[-_REPORTS_KEPT:], latest]
+
+    def _begins_comparison(self, service_id: str, version: int) -> bool:
+        """Returns whether this is the first report of the latest version. All versions are counted from then on."""
+        service = self._reader.get(Service, service_id)
+        if service is None or version != service.spec_version:
+            return False
+        return not any(version in route.versions for route in self._totals.get(service_id, {}).values())
 
     def _add_to_totals(self, counts: RouteCounts) -> None:
         totals = self._totals.setdefault(counts.service_id, {})
