@@ -170,7 +170,7 @@ async def _measure(root: Path, netd_pid: int, options: argparse.Namespace) -> No
         if options.idle:
             data_path = DataPath(node, sync.peers, lambda _node: None)
             monitor = PeerMonitor(sync.peers, sync.set_unresponsive_peers)
-            loops += map(group.create_task, (sync.reconcile(), monitor.watch(), data_path.watch()))
+            loops += map(group.create_task, (sync.reconcile(), monitor.watch(), data_path.watch(lambda: None)))
             await asyncio.sleep(limits.RECONCILE_EVERY_S + 10)  # the first probes of all paths
             await meter.cpu("idle, per second", partial(asyncio.sleep, 1), options.idle)
         for loop in loops:

@@ -113,7 +113,6 @@ class Agent:
             self._network_link,
             in_use=self._stores.in_use,
             assigned=self._assigned_objects,
-            resend_description=self._resend_description,
         )
         self._image_jobs = ImageJobs(
             membership,
@@ -262,7 +261,7 @@ class Agent:
                 group.create_task(self._network.sync.reconcile())
                 group.create_task(watch_routes(self._session.resend_description))
                 group.create_task(self._cdi.watch(self._session.resend_description))
-                group.create_task(self._network.data_path.watch())
+                group.create_task(self._network.data_path.watch(self._session.resend_description))
                 peers = PeerMonitor(self._network.sync.peers, self._network.sync.set_unresponsive_peers)
                 group.create_task(peers.watch())
                 group.create_task(peers.watch_silent(self._network.sync.set_lost_peers))
@@ -429,9 +428,6 @@ class Agent:
         for shortage in description.shortages:
             shortage.blocks_tasks = self._health.is_unusable(shortage.capacity.path)
         return description
-
-    def _resend_description(self) -> None:
-        self._session.resend_description()
 
     def _channel(self) -> grpc.aio.Channel | None:
         return self._session.channel

@@ -26,7 +26,7 @@ class Confirmations:
         self._flushed = ""
         self._has_flushed = asyncio.Event()
         #: Until the first full state, `on_flushed` would take the node to have no routes.
-        self.knows_routes = False
+        self._knows_routes = False
         #: The latest assignment set that has been applied.
         self._confirmed = ""
         self._has_confirmed = asyncio.Event()
@@ -37,13 +37,18 @@ class Confirmations:
             self._flushed = confirm
         self._has_flushed.set()
 
+    def flushed_full_state(self) -> None:
+        """Notes that the network process has all assignments, so that `routes` is complete."""
+        self._knows_routes = True
+        self.flushed()
+
     async def run(self) -> None:
         """Calls `on_flushed` and confirms the sets, until cancelled."""
         while True:
             await self._has_flushed.wait()
             self._has_flushed.clear()
             confirm, self._flushed = self._flushed, ""
-            if self.on_flushed is not None and self.knows_routes:
+            if self.on_flushed is not None and self._knows_routes:
                 changed, self._routes.changed = self._routes.changed, set()
                 with FaultBoundary("routes"):
                     await self.on_flushed(changed)

@@ -115,10 +115,13 @@ class DataPath:
         self._probe_due_s = 0.0
         self._largest = 0
 
-    async def watch(self) -> None:
+    async def watch(self, on_new_key: Callable[[], None]) -> None:
         """Checks the data path periodically until cancelled."""
         while self.local_node.data_path_address:
+            key = self.local_node.key
             await self.check()
+            if self.local_node.key != key:
+                on_new_key()
             await asyncio.sleep(until_tick_s(POLL_INTERVAL_S))
 
     async def refresh_key(self) -> None:

@@ -27,8 +27,12 @@ class PortSync:
         self._link = link
         self._requests = requests
         self.sent = SentPorts(forwarded=forwarded)
-        #: Once set, no service is meant to have any port.
-        self.are_closed = False
+        self._is_closed = False
+
+    def close(self) -> list[str]:
+        """Gives no service any port from now on. Returns the IDs of those that must be sent again for that."""
+        self._is_closed = True
+        return list(self.sent.by_service)
 
     async def compare(self, present: JsonObject) -> None:
         """Sends all ports again if they differ from the network process's digest."""
@@ -78,7 +82,7 @@ class PortSync:
     def _desired(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> Ports:
         """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
         service = assigned.services.get(service_id)
-        if self.are_closed or service is None:
+        if self._is_closed or service is None:
             return {}
         if service.ingress_network_id not in assigned.networks:
             return {}

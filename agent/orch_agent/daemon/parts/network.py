@@ -32,7 +32,6 @@ class NodeNetwork:
         link: the connection to the network process.
         in_use: knows the tasks that need their network.
         assigned: returns the node's assignments.
-        resend_description: tells the leader that the node's description has changed.
     """
 
     def __init__(
@@ -43,11 +42,9 @@ class NodeNetwork:
         *,
         in_use: InUse,
         assigned: Callable[[], AssignedObjects],
-        resend_description: Callable[[], None],
     ) -> None:
         self.link = link
         self._forwarding = options.forwarding
-        self._resend_description = resend_description
         # A rootless node is behind NAT, which cannot carry overlay traffic.
         self.data_path_address = "" if options.is_rootless else membership.data_path_address
         if options.is_rootless:
@@ -75,7 +72,7 @@ class NodeNetwork:
         self.sync.confirmations.on_flushed = self.ingress.apply
         self.traffic = TrafficCounter(self.ingress, assigned)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
-        self.data_path = DataPath(local_node, self.sync.peers, self._data_path_changed, fetch_key)
+        self.data_path = DataPath(local_node, self.sync.peers, self.sync.set_local_node, fetch_key)
         self.doctor: NetworkDoctor = NetworkDoctor(
             link,
             lambda: self.data_path.local_node,
@@ -88,10 +85,6 @@ class NodeNetwork:
         """Sends the desired state after each connection to the network process. Raises `LinkLost`."""
         await self.sync.set_forwarding(self._forwarding)
         await self.sync.connected()
-
-    def _data_path_changed(self, local_node: LocalNode) -> None:
-        self.sync.set_local_node(local_node)
-        self._resend_description()
 
     async def _data_path_key(self) -> bytes:
         """Returns the node's public key, or the last known key if the network process does not respond."""
