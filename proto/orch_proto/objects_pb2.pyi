@@ -921,6 +921,7 @@ class NodeDescription(_message.Message):
     DENIED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     SHORTAGES_FIELD_NUMBER: _builtins.int
     BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
+    FIREWALL_PROBLEM_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -934,6 +935,8 @@ class NodeDescription(_message.Message):
     """Why the node cannot serve routes, and what to do about it. Empty if it can."""
     btrfs_problem: _builtins.str
     """Why the node cannot put volumes on btrfs, and what to do about it. Empty if it can."""
+    firewall_problem: _builtins.str
+    """Why no client can reach the node's published ports. Empty if its firewall may admit some, or it has no such ports."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -995,10 +998,11 @@ class NodeDescription(_message.Message):
         denied_privileges: _abc.Iterable[_builtins.str] | None = ...,
         shortages: _abc.Iterable[Global___Shortage] | None = ...,
         btrfs_problem: _builtins.str = ...,
+        firewall_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

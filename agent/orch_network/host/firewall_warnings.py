@@ -16,20 +16,20 @@ _FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
 
 def drop_policies(chains: Iterable[ListedChain]) -> list[FirewallWarning]:
     """Warns about each foreign chain that drops forwarded packets by default, as Docker's and ufw's do."""
-    warnings = []
-    for listed in dict.fromkeys(chains):  # both families list the chains of inet
-        drops_forwarded = listed.chain.hook == Hook.FORWARD and listed.drops_by_policy
-        if drops_forwarded and listed.table != limits.TABLE:
-            warnings.append(_drop_policy_warning(listed))
-    return warnings
+    detail = f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*"
+    unique = dict.fromkeys(chains)  # both families list the chains of inet
+    return [(drop_policy_summary(listed), detail) for listed in unique if drops_forwarded(listed)]
 
 
-def _drop_policy_warning(listed: ListedChain) -> FirewallWarning:
+def drops_forwarded(listed: ListedChain) -> bool:
+    """Returns whether a chain is foreign, and drops the forwarded packets that none of its rules accepts."""
+    return listed.chain.hook == Hook.FORWARD and listed.drops_by_policy and listed.table != limits.TABLE
+
+
+def drop_policy_summary(listed: ListedChain) -> str:
+    """Describes such a chain."""
     table = f"{_FAMILY_NAMES.get(listed.family, '?')} {listed.table}"
-    return (
-        f"chain {listed.chain.name} of table {table} drops forwarded packets by policy",
-        f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*",
-    )
+    return f"chain {listed.chain.name} of table {table} drops forwarded packets by policy"
 
 
 def lost_user_rules(family: Family) -> FirewallWarning:

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
+from typing import NamedTuple
 
 from orch_kernel import KernelError
 from orch_network.addresses import IPV4, Family
@@ -53,6 +54,7 @@ _RULE_CHAIN, _RULE_EXPRESSIONS, _RULE_USERDATA = 2, 4, 7
 _SET_NAME, _SET_FLAGS, _SET_ID, _SET_TIMEOUT, _SET_USERDATA = 2, 3, 10, 11, 13
 _SET_KEY_TYPE = 4
 _SET_TYPES_AND_LENGTHS = (_SET_KEY_TYPE, 5, 6, 7)
+_EXPRESSION_NAME, _EXPRESSION_DATA = 1, 2
 _LIST_ELEMENTS = 3
 _LIST_ITEM = 1
 _ELEMENT_KEY, _ELEMENT_DATA, _ELEMENT_TIMEOUT = 1, 2, 4
@@ -102,6 +104,13 @@ class ListedChain:
     table: str
     chain: Chain
     drops_by_policy: bool
+
+
+class Expression(NamedTuple):
+    """One step of a rule, such as "cmp"."""
+
+    name: str
+    attributes: dict[int, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,14 +236,14 @@ class Nftables:
     def is_in_sync(self) -> bool:
         """Returns whether only orch has changed the ruleset since the last full repair, and no commit has failed."""
         expected = self._generation.expected
-        return expected is not None and expected == self._read_generation()
+        return expected is not None and expected == self.read_generation()
 
     @contextlib.contextmanager
     def full_repair(self) -> Iterator[None]:
         """Wraps a full repair of the namespace, after which ``is_in_sync`` detects changes by other programs."""
         generation = self._generation
         generation.expected = None
-        before = self._read_generation()
+        before = self.read_generation()
         commits, failures = generation.commits, generation.failures
         yield
         if failures == generation.failures:
@@ -244,7 +253,8 @@ class Nftables:
         """Forces a full repair. Call it when the desired rules change."""
         self._generation.expected = None
 
-    def _read_generation(self) -> int:
+    def read_generation(self) -> int:
+        """Returns a number that changes with every change to any table of the namespace."""
         (body,) = self.netlink.query(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
         return int.from_bytes(parse_attributes(body, _MESSAGE_HEADER)[_GENERATION_ID], "big")
 
@@ -312,6 +322,13 @@ class Nftables:
             request = Request("list nftables chains", _GETCHAIN, 0, _body(family))
             found += [_read_chain(family, body) for body in self.netlink.dump(request)]
         return found
+
+    def rules(self, family: int, table: str, chain: str) -> Iterator[list[Expression]]:
+        """Yields the rules of a chain in any program's table. `family` is the table's NFPROTO_* number."""
+        query = _body(family, text(_TABLE, table), text(_RULE_CHAIN, chain))
+        for body in self.netlink.dump(Request(f"list rules of chain {chain}", _GETRULE, 0, query)):
+            expressions = parse_attributes(body, _MESSAGE_HEADER).get(_RULE_EXPRESSIONS, b"")
+            yield [_read_expression(each) for _, each in iterate_attributes(expressions)]
 
     def rule_comments(self, table: str) -> dict[str, list[str]]:
         """Returns the comment of each rule, or "", by chain and in order. Empty chains are left out."""
@@ -387,6 +404,11 @@ def _read_chain(family: int, body: bytes) -> ListedChain:
         priority = int.from_bytes(where.get(_HOOK_PRIORITY, b""), "big", signed=True)
     chain = Chain(_text(attributes.get(_CHAIN_NAME, b"")), _text(attributes.get(_CHAIN_TYPE, b"")), hook, priority)
     return ListedChain(family, _text(attributes.get(_TABLE, b"")), chain, attributes.get(_CHAIN_POLICY) == _POLICY_DROP)
+
+
+def _read_expression(payload: bytes) -> Expression:
+    parts = parse_attributes(payload)
+    return Expression(_text(parts[_EXPRESSION_NAME]), parse_attributes(parts.get(_EXPRESSION_DATA, b"")))
 
 
 def _read_comment(userdata: bytes) -> str:

@@ -101,6 +101,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_deploys(snapshot, services),
         *_faults(snapshot),
         *_ignored_devices(snapshot),
+        *_closed_firewalls(snapshot),
         *_uncopied_images(snapshot),
         *_volumes(snapshot),
         *recent_failovers(snapshot),
@@ -360,6 +361,21 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             advice = "Correct or remove the specification."
             command = f"orch node inspect {quote(name)}"
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
+
+
+def _closed_firewalls(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    for key, node in snapshot.nodes.items():
+        if node.description.firewall_problem and key not in snapshot.down:
+            yield ClusterProblem(
+                f"node/{key}/firewall",
+                _WARNING,
+                "node",
+                snapshot.node_name(key),
+                "drops connections to its published ports",
+                node.description.firewall_problem,
+                "Allow forwarding from and to the interfaces orn-* in its firewall.",
+                "orch doctor network",
+            )
 
 
 def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:

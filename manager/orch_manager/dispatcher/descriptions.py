@@ -44,6 +44,7 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     accepted.problems[:] = _printable(reported.problems)
     accepted.device_problems[:] = _printable(reported.device_problems)
     (accepted.btrfs_problem,) = _printable([reported.btrfs_problem])
+    (accepted.firewall_problem,) = _printable([reported.firewall_problem])
     for shortage in accepted.shortages:
         (shortage.capacity.path,) = _printable([shortage.capacity.path])
         for consumer in shortage.consumers:

@@ -73,8 +73,9 @@ def _reopen_volumes(transaction: Transaction, node_id: str) -> None:
 
 
 def must_withhold_shortages(reader: StoreReader, description: NodeDescription) -> bool:
-    """Returns whether a description has shortages or a `btrfs_problem`, at which a manager of 0.1.0 would stop."""
-    return bool(description.shortages or description.btrfs_problem) and not is_converted(cluster_of(reader))
+    """Returns whether a description has shortages or other findings at which a manager of 0.1.0 would stop."""
+    has_findings = bool(description.shortages or description.btrfs_problem or description.firewall_problem)
+    return has_findings and not is_converted(cluster_of(reader))
 
 
 def _accept_shortages(transaction: Transaction, description: NodeDescription) -> None:
@@ -82,6 +83,7 @@ def _accept_shortages(transaction: Transaction, description: NodeDescription) ->
     if must_withhold_shortages(transaction, description):
         description.ClearField("shortages")
         description.ClearField("btrfs_problem")
+        description.ClearField("firewall_problem")
     for shortage in description.shortages:
         for consumer in shortage.consumers:
             consumer.team = owner_by_name(transaction, Volume if consumer.kind == "volume" else Service, consumer.name)

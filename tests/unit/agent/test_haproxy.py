@@ -9,7 +9,6 @@ import shutil
 import signal
 import ssl
 from collections import Counter
-from contextlib import suppress
 from typing import Any
 from unittest import TestCase
 from unittest.mock import patch

@@ -16,6 +16,7 @@ from orch_agent.ingress.service import Ingress
 from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
+from orch_agent.network.firewall_monitor import FirewallMonitor
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
 from orch_agent.worker.in_use import InUse
@@ -70,6 +71,7 @@ class NodeNetwork:
             self.sync.routes,
         )
         self.sync.confirmations.on_flushed = self.ingress.apply
+        self.firewall = FirewallMonitor(self.sync.published)
         self.traffic = TrafficCounter(self.ingress, assigned)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
         self.data_path = DataPath(local_node, self.sync.peers, self.sync.set_local_node, fetch_key)

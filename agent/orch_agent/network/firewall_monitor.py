@@ -1,0 +1,59 @@
+"""Notices that the host's firewall drops the node's published ports. It sends no packets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from ipaddress import ip_address
+from typing import Final
+
+from orch_agent.faults import FaultBoundary
+from orch_kernel import KernelError
+from orch_network.host.firewall_rules import blocking_chain
+from orch_network.host.firewall_warnings import drop_policy_summary
+from orch_network.kernel.nftables import Nftables
+from orch_network.protocol import PublishedPort
+from orch_support.waiting import until_tick_s
+
+_INTERVAL_S: Final = 10.0
+
+
+def _needs_ipv4_forwarding(port: PublishedPort) -> bool:
+    if port.proxy_protocol:
+        return False
+    return not port.host_ip or (":" not in port.host_ip and not ip_address(port.host_ip).is_loopback)
+
+
+class FirewallMonitor:
+    """Reads the firewall while the node has `published` ports, and again only after it has changed."""
+
+    def __init__(self, published: Callable[[], Iterable[PublishedPort]]) -> None:
+        self._published = published
+        self._generation: int | None = None
+        #: See `NodeDescription.firewall_problem`.
+        self.problem = ""
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Runs until cancelled, and calls `on_change` when `problem` changes."""
+        while True:
+            await asyncio.sleep(until_tick_s(_INTERVAL_S))
+            before = self.problem
+            with FaultBoundary("firewall"), suppress(KernelError):
+                self.check()
+            if self.problem != before:
+                on_change()
+
+    def check(self) -> None:
+        """Updates `problem`. Raises `KernelError`."""
+        if not any(map(_needs_ipv4_forwarding, self._published())):
+            self.problem, self._generation = "", None
+            return
+        with closing(Nftables()) as nftables:
+            generation = nftables.read_generation()
+            if generation == self._generation:
+                return
+            chain = blocking_chain(nftables)
+            if generation == nftables.read_generation():  # otherwise, it may have seen parts of two rulesets
+                self.problem = drop_policy_summary(chain) if chain else ""
+                self._generation = generation
