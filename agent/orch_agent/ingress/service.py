@@ -365,8 +365,9 @@ class Ingress:
     async def _reload(self, driver: Driver, reason: str) -> bool:
         if not self.process.is_enabled or not await self.process.reload(driver.api, reason):
             return False
-        for sample in await driver.samples():
-            self._report_final(sample)
+        if self.is_serving:
+            for sample in await driver.samples():
+                self._report_final(sample)
         self._disconnect()
         return True
 
