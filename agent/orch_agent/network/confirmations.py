@@ -37,10 +37,9 @@ class Confirmations:
             self._flushed = confirm
         self._has_flushed.set()
 
-    def flushed_full_state(self) -> None:
-        """Notes that the network process has all assignments, so that `routes` is complete."""
+    def include_routes(self) -> None:
+        """Passes changes on to the proxy from now on. Call it once `routes` has all assigned services."""
         self._knows_routes = True
-        self.flushed()
 
     async def run(self) -> None:
         """Calls `on_flushed` and confirms the sets, until cancelled."""

@@ -102,6 +102,7 @@ class NetworkSync:
                 # Tasks attach as soon as this returns, so networks that were assigned meanwhile must exist too.
                 while self._all_dirty:
                     await self._send_full_state()
+            self.confirmations.flushed()
 
     async def set_forwarding(self, mode: protocol.ForwardingMode) -> None:
         """Tells the network process whose packets the host forwards. Raises `LinkLost`."""
@@ -118,12 +119,12 @@ class NetworkSync:
         present = await self._requests.send(protocol.OP_DIGEST)
         await self._compare_peers(present)
         await self._compare_services(present)
+        self.confirmations.include_routes()
         await self._requests.send(protocol.OP_TARGETS_KEEP, ids=self.routes.check_targets())
         present = await self._requests.send(protocol.OP_DIGEST)
         # Update ports first: a network cannot be removed while a port refers to it.
         await self._ports.compare(present)
         await self._remove_unused(present, assigned)
-        self.confirmations.flushed_full_state()
 
     async def _compare_peers(self, present: JsonObject) -> None:
         peers = self._desired_peers(self._assigned_objects.peers)
