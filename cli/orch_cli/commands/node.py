@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -200,7 +201,7 @@ async def _set_roles(arguments: argparse.Namespace, *, role: str) -> int:
 
         async def handle(reference: str) -> None:
             result = await change(reference)
-            if result and result.warnings:
+            if result:  # only the final number of managers matters
                 last_warnings[:] = result.warnings
             print(f"Node {reference} will become a {role}." if result else f"Node {reference} is already a {role}.")
 
@@ -218,10 +219,22 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    async def remove(cluster: orch.Client, reference: str) -> None:
-        warn(*await cluster.nodes.remove(reference, force=arguments.force, rejoin=arguments.rejoin))
+    last_warnings: list[str] = []
 
-    return await apply_to_references(remove, arguments)
+    async def remove(cluster: orch.Client, reference: str) -> None:
+        # Only the final number of managers matters. A plan tells the warnings about them from those about lost data.
+        about_managers: list[str] = []
+        if arguments.force and len(arguments.references) > 1:
+            with suppress(orch.OrchError):  # the removal reports its own errors
+                about_managers += (await cluster.nodes.plan_removal(reference, force=True)).warnings
+        warnings = await cluster.nodes.remove(reference, force=arguments.force, rejoin=arguments.rejoin)
+        warn(*(each for each in warnings if each not in about_managers))
+        if about_managers:
+            last_warnings[:] = about_managers
+
+    status = await apply_to_references(remove, arguments)
+    warn(*last_warnings)
+    return status
 
 
 # ---- info --------------------------------------------------------------------------------------------
