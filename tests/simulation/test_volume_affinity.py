@@ -51,6 +51,22 @@ async def test_a_stopped_service_waits_for_its_drained_node(cluster: SimulatedCl
 
 
 @simulated
+async def test_a_task_waits_for_its_unhealthy_node(cluster: SimulatedCluster) -> None:
+    """The task quotes what the node reports."""
+
+    def fill_disk(transaction: Transaction) -> None:
+        node = transaction.edit(Node, "node2")
+        node.description.problems.append("/data is full")
+        transaction.update(node)
+
+    await deploy(cluster, database(replicas=0))
+    await cluster.store.update(fill_disk, reason="test")
+    await cluster.scale("shop_db", 1)
+    await asyncio.sleep(1)
+    assert "on node2, which is unhealthy (/data is full); to move" in tasks(cluster)[0].status.message
+
+
+@simulated
 async def test_a_task_waits_for_its_node(cluster: SimulatedCluster) -> None:
     """The task says why it waits, and a new version is not assigned while the old one runs on the returning node."""
     old = tasks(cluster)[0].id

@@ -115,8 +115,11 @@ def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
 
 
 def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> str:
-    """Returns why the node accepts no new tasks, or an empty string."""
-    return unavailable_reason(node, ignore_availability=ignore_availability) or ", ".join(node.description.problems)
+    """Returns why the node accepts no new tasks, in words that follow "the node is", or an empty string."""
+    reason = unavailable_reason(node, ignore_availability=ignore_availability)
+    if not reason and node.description.problems:
+        return f"unhealthy ({', '.join(node.description.problems)})"
+    return reason
 
 
 def unavailable_reason(node: Node, *, ignore_availability: bool = False) -> str:
