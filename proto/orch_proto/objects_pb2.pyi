@@ -3230,7 +3230,7 @@ class Announcement(_message.Message):
     """It follows from another announced problem."""
     is_flapping: _builtins.bool
     summary: _builtins.str
-    """The start of ClusterProblem.summary. Empty for a consequence."""
+    """The start of ClusterProblem.summary. Empty in a record of 0.1.0."""
     @_builtins.property
     def destination_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Who was told. Empty in a record of 0.1.0."""

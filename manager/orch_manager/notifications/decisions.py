@@ -187,7 +187,7 @@ def _announcement(problem: ClusterProblem, severity: int, at_unix_ms: int, *, is
     return Announcement(
         key=problem.key,
         subject=_subject(problem),
-        summary="" if is_consequence else problem.summary[:_SUMMARY_CHARACTERS],
+        summary=problem.summary[:_SUMMARY_CHARACTERS],
         severity=severity,
         at_unix_ms=at_unix_ms,
         is_consequence=is_consequence,

@@ -104,6 +104,7 @@ def test_a_consequence_follows_its_cause_and_gets_no_message_of_its_own() -> Non
     assert time.lasts(1000, DB, NODE, late) + time.lasts(1000, DB, NODE) == []
     assert time.lasts(120, replace(DB, caused_by="")) == [], "it takes a while to start after the node's return"
     assert time.lasts(100) == ["resolved: node node-2 (and 1 more)"]
+    assert "Resolved: service db (was: waits)" in time.sent[-1].body
 
 
 def test_a_consequence_that_outlasts_its_cause_is_announced_by_itself() -> None:
