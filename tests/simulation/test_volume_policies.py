@@ -263,10 +263,11 @@ async def test_the_advice_for_a_failover_is_possible(rig: Rig) -> None:
     stranded = find_problems(replace(snapshot(rig.cluster), info=info))
     assert not any("fail" in each.advice + each.command for each in stranded)
     trouble = info.failover_troubles.add(volume="data", node_id="node2", why="why", is_due=True)
-    for node_id, command in (("", "backup ls data"), ("node2", "node ls"), ("node1", "volume failover data")):
+    for node_id, command in (("", "backup ls data"), ("node2", "node ls"), ("node1", "volume ls")):
         trouble.standby_node_id = node_id
         problems = {each.key: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
         assert problems["volume/data/failover"].command == f"orch {command}"
+        assert ("orch volume failover data" in problems["volume/data/failover"].advice) == (node_id == "node1")
 
 
 @with_rig
@@ -300,7 +301,8 @@ async def test_the_status_tells_the_truth_about_a_standby(rig: Rig) -> None:
     cluster.agents[2].connected = False
     await asyncio.sleep(120)
     problems = await rig.problems()
-    assert problems["data"].command == "orch volume failover data"
+    assert problems["data"].command == "orch volume ls", "the command never loses data"
+    assert "orch volume failover data" in problems["data"].advice
     assert "orch volume failover data" in problems["shop_db"].advice
     assert "orch volume failover data" in tasks(cluster)[0].status.message
     assert "never starts empty" in " ".join(await set_node2(cluster, "DRAIN", force=True))

@@ -38,7 +38,7 @@ class OutageAdvice(NamedTuple):
     """What to do about a volume whose node is silent."""
 
     text: str
-    #: One that works now.
+    #: One that works now and loses no data.
     command: str
     #: Whether a person should consider a failover.
     offers_failover: bool = False
@@ -60,9 +60,9 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
         delay_s = (defaults.LEASE_MS + defaults.LEASE_MARGIN_MS) // 1000
         text = f"Wait. The volume fails over by itself {delay_s} s after {node} fell silent, unless that node returns."
         return OutageAdvice(text, "orch volume ls")
-    command = f"orch volume failover {quote(volume)}"
-    text = f"{bring_back} Or go on from the standby with `{command}`, which says what would be lost."
-    return OutageAdvice(text, command, offers_failover=True)
+    failover = f"orch volume failover {quote(volume)}"
+    text = f"{bring_back} Or go on from the standby with `{failover}`, which says what would be lost."
+    return OutageAdvice(text, "orch volume ls", offers_failover=True)
 
 
 def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
