@@ -18,6 +18,9 @@ StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The action of a volume that has switched to its standby.
 FAILED_OVER: Final = "failed over"
+
+#: Signal N gives the exit code 128 + N, and Linux has 64 signals.
+SIGNAL_EXIT_CODES: Final = range(129, 193)
 #: The actions that do not continue a sentence as they are.
 _PHRASES: Final = {
     "gap": "is incomplete",
@@ -104,6 +107,8 @@ def failure_text(task: Task) -> str:
             return f"exit code {exit_code} after a process ran out of memory"
         return f"exit code {exit_code}"
     if status.reason == types.FAILURE_REASON_SIGNAL:
+        if exit_code not in SIGNAL_EXIT_CODES:  # 0.1.0 reports every code above 128 as a signal
+            return f"exit code {exit_code}"
         return f"exit code {exit_code} (signal {exit_code - 128})"
     return status.error or status.message
 

@@ -14,6 +14,7 @@ from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.health import HealthView
 from orch_agent.task.record import TaskRecord
 from orch_model.enums import enum_word
+from orch_model.events import SIGNAL_EXIT_CODES
 from orch_model.services.restart import error_without_output
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -39,7 +40,8 @@ def exit_failure(exit_status: ContainerExit) -> TaskFailure | None:
         return TaskFailure("the container exited with an unknown status", types.FAILURE_REASON_LOST)
     remark = f"; {OOM_NOTICE}" if exit_status.oom_killed else ""
     if exit_status.code != 0:
-        reason = types.FAILURE_REASON_SIGNAL if exit_status.code > 128 else types.FAILURE_REASON_EXIT_CODE
+        is_signal = exit_status.code in SIGNAL_EXIT_CODES
+        reason = types.FAILURE_REASON_SIGNAL if is_signal else types.FAILURE_REASON_EXIT_CODE
         return TaskFailure(f"task: non-zero exit ({exit_status.code}){remark}", reason)
     return None
 

@@ -10,6 +10,7 @@ from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import outage_advice
 from orch_proto import defaults
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED
 
 
 def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[ClusterProblem]:
@@ -62,11 +63,18 @@ def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             event.object_name,
             f"failed over {event.reason}",
             "whatever was written after that time is not in the volume",
-            "Those writes are in the old node's diverged copy until you remove it. This notice ends by itself.",
+            _advice_after_failover(snapshot, event.object_name),
             "orch volume ls",
             since_unix_ms=event.timestamp_unix_ms,
             stack=stack_of_volume(snapshot, event.object_name),
         )
+
+
+def _advice_after_failover(snapshot: Snapshot, volume: str) -> str:
+    ending = "This notice ends by itself."
+    copies = (copy for copy in snapshot.info.left_behind_volumes if copy.volume == volume)
+    nodes = sorted(snapshot.node_name(copy.node_id) for copy in copies if copy.state == VOLUME_COPY_STATE_DIVERGED)
+    return f"Those writes may be in the diverged copy on {' or '.join(nodes)}. {ending}" if nodes else ending
 
 
 def _without_leader(snapshot: Snapshot, volume: str, no_leader_key: str) -> ClusterProblem:

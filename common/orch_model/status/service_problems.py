@@ -240,13 +240,15 @@ class _Check:
         return self._exits_by_slot.get(slot_of(live), [])[:count] if count else []
 
     def _is_unsteady(self, task: Task) -> bool:
-        """Returns whether a restarted task has yet to run for clearly longer than its predecessors did."""
+        """Returns whether a restarted task has yet to settle. In a crash loop, it must outlast its predecessors."""
         up_ms = self._now_ms - (task.status.container.started_at_unix_ms or task.running_since_unix_ms)
         if up_ms >= defaults.RESTART_BACKOFF_RESET_MS:
             return False
         exits = self._exits(task)
         if exits and (exits[0].status.state == TASK_STATE_REJECTED or _ended_as_intended(exits[0])):
             return False  # its predecessor did not crash
+        if task.restart_count == 1:  # a single crash is not a loop
+            return up_ms < defaults.STATUS_SETTLE_MS
         # How long a task lasted under other resource limits says nothing about this one.
         comparable = [] if task.limits_version else [each for each in exits if not each.limits_version]
         short_runs_ms = (each for each in map(uptime_ms, comparable) if each < defaults.RESTART_BACKOFF_RESET_MS)

@@ -44,6 +44,7 @@ def test_successful_exit_completes_the_task(tmp_path: Path) -> None:
     [
         (3, False, types.FAILURE_REASON_EXIT_CODE, "non-zero exit (3)"),
         (137, False, types.FAILURE_REASON_SIGNAL, "non-zero exit (137)"),
+        (255, False, types.FAILURE_REASON_EXIT_CODE, "non-zero exit (255)"),
         (137, True, types.FAILURE_REASON_OOM, "out of memory"),
         (3, True, types.FAILURE_REASON_EXIT_CODE, "non-zero exit (3); out of memory"),
         (None, False, types.FAILURE_REASON_LOST, "unknown status"),

@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_model.compatibility import SCHEMA_VERSION
+from orch_model.events import FAILED_OVER
 from orch_model.status.explanation import Kind, explain
 from orch_model.status.problems import NO_LEADER, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -351,7 +352,7 @@ def test_new_limits_end_the_wait_for_the_next_crash() -> None:
     old.id, old.desired_state, old.status.state = "old", types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED
     old.running_since_unix_ms = old.status.container.started_at_unix_ms = NOW - 240_000
     old.status.timestamp_unix_ms = old.status.container.finished_at_unix_ms = NOW - 60_000
-    new.restart_count, new.status.container.started_at_unix_ms = 1, NOW - 60_000
+    new.restart_count, new.status.container.started_at_unix_ms = 2, NOW - 60_000
     snapshot = replace(snapshot, tasks={**snapshot.tasks, "old": old})
     assert find_problems(snapshot)
     new.limits_version = 2
@@ -367,3 +368,33 @@ def test_paused_backups_are_not_resumed_while_volumes_are_lost() -> None:
     (paused,) = (each for each in find_problems(snapshot) if each.name == "backups")
     assert "Restore them first" in paused.advice
     assert paused.command == "orch volume ls"
+
+
+def test_a_single_crash_ends_after_30_seconds() -> None:
+    """How long the crashed task had run matters only in a crash loop."""
+    snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
+    old, new = snapshot.tasks["t2"], snapshot.tasks["t4"]
+    old.running_since_unix_ms = old.status.container.started_at_unix_ms = NOW - 3 * MINUTE
+    old.status.timestamp_unix_ms = old.status.container.finished_at_unix_ms = NOW
+    new.desired_state = new.status.state = types.TASK_STATE_RUNNING
+    new.status.container.started_at_unix_ms = NOW
+    assert "has just crashed" in only(replace(snapshot, now_unix_ms=NOW + 29_000)).summary
+    assert not find_problems(replace(snapshot, now_unix_ms=NOW + 30_000))
+
+
+@pytest.mark.parametrize(("code", "remark"), [(129, " (signal 1)"), (192, " (signal 64)"), (193, ""), (255, "")])
+def test_only_signals_that_exist_are_named(code: int, remark: str) -> None:
+    """A node of 0.1.0 reports every code above 128 as a signal."""
+    snapshot = restarting(types.FAILURE_REASON_SIGNAL, types.TASK_STATE_FAILED)
+    snapshot.tasks["t2"].status.container.exit_code = code
+    assert f"exit code {code}{remark};" in only(snapshot).cause
+
+
+def test_the_notice_of_a_failover_names_only_a_copy_that_exists() -> None:
+    """The user may have removed the copy, or its node."""
+    event = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW)
+    snapshot = replace(healthy(), events=[event])
+    assert only(snapshot).advice == "This notice ends by itself."
+    snapshot.info.left_behind_volumes.add(volume="data", node_id="n2", state=types.VOLUME_COPY_STATE_DIVERGED)
+    (notice,) = (each for each in find_problems(snapshot) if "failed over" in each.summary)
+    assert "in the diverged copy on node-2." in notice.advice
