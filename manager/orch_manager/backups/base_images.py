@@ -15,7 +15,8 @@ from orch_proto.objects_pb2 import Node
 
 #: What `SavedBackup.base_images` can hold.
 _ENTRY: Final = re.compile(r"[\w.:/-]{1,512}@sha256:[0-9a-f]{64}", re.ASCII)
-_ENTRIES_MAX: Final = 1000
+#: Of all entries. A team chooses their names, and one message must hold those of all saved states.
+_BYTES_MAX: Final = 50_000
 
 
 async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[str, str]:
@@ -35,12 +36,14 @@ async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[
             for name in image.references:
                 holders.setdefault(name, []).append(node)
     bases: dict[str, str] = {}
+    room_bytes = _BYTES_MAX
     users = list(images.items())
     for user_id, user in users:  # the list grows
         for name in sorted(recorded_bases(user, labels.get(user_id, ())) & holders.keys()):
             base = await _newest(calls, holders.pop(name), name)
-            fits = len(bases) < _ENTRIES_MAX and _ENTRY.fullmatch(f"{name}@{base.id}")
-            if fits and is_in_no_registry(base):
+            entry = f"{name}@{base.id}"
+            if len(entry) <= room_bytes and _ENTRY.fullmatch(entry) and is_in_no_registry(base):
+                room_bytes -= len(entry)
                 bases[name] = base.id
                 users.append((base.id, name))
     return bases

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 
 from orch_manager.backups.base_images import base_images
 from orch_model.builds.order import base_label
+from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageSummary, NodeCall
 from orch_proto.objects_pb2 import Node
@@ -32,3 +33,17 @@ def test_local_bases_and_their_bases_are_found() -> None:
     nodes = [Node(id="manager", role="NODE_ROLE_MANAGER"), Node(id="worker", image_sources=["shop*"])]
     calls = AsyncMock(nodes_to_call=AsyncMock(return_value=nodes), call_all=AsyncMock(side_effect=answer))
     assert asyncio.run(base_images(calls, {web.id: "web:1"})) == {"middle:1": middle.id, "root:1": root.id}
+
+
+def test_many_long_names_leave_the_states_listable() -> None:
+    """Each saved state has the names, and one message lists the fifty or so that are kept."""
+    names = [f"shop_{'x' * 200}:{number:0128}" for number in range(300)]
+    web = image(1, "shop_web:1", *names)
+    web.references.extend(names)
+    listed = NodeResponse(result={"image_list": {"images": [web]}})
+    inspected = NodeResponse(result={"image_inspect": {"image": {"id": image(2, "").id}}})
+    calls = AsyncMock()
+    calls.nodes_to_call.return_value = [Node(role="NODE_ROLE_MANAGER")]
+    calls.call_all.side_effect = [[listed], *[[inspected]] * len(names)]
+    bases = asyncio.run(base_images(calls, {web.id: "shop_web:1"}))
+    assert 0 < 50 * len(str(bases)) < defaults.MESSAGE_BYTES
