@@ -8,12 +8,16 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.api.volume_transfers import conversions
+from orch_manager.api.volume_transfers import conversions, restores
 from orch_manager.api.volume_transfers.transfer import Transfer
-from orch_manager.state.volume_copies import record_created, record_found
+from orch_manager.state.volume_copies import copy_on, record_created, record_found
+from orch_manager.store.tables import cluster_of
+from orch_manager.store.transaction import Transaction
 from orch_proto.backups_pb2 import SavedBackup
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Cluster, Node
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER
 from orch_rpc.errors import FailedPrecondition
 from simulation.backup_rig import Nodes, Rig, with_target
 from simulation.client_rig import client
@@ -33,6 +37,10 @@ async def restore(rig: Rig, name: str, *, new_name: str = "", target: str = "") 
     """Returns the nodes that have got the backup."""
     request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, new_name=new_name, target=target)
     rig.repositories[f"volumes/{name}"] = [SavedBackup(id="1", time_unix_ms=1000)]
+    return await transfer(rig, request)
+
+
+async def transfer(rig: Rig, request: VolumeTransfer) -> list[str]:
     api = rig.control._transfers
     streams = Nodes(api.registry, api.broker)
     outputs = streams.run(api.transfer(streams, request).run(None))
@@ -88,3 +96,62 @@ async def test_a_claim_gets_no_standby(pools: Pools) -> None:
     await cluster.store.update(partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True), reason="test")
     await asyncio.sleep(10)
     assert pools.standby(CLAIMED).snapshot_id
+
+
+@with_target
+async def test_a_trial_restore_keeps_to_the_constraints_of_the_original(rig: Rig) -> None:
+    """Its node gets the original's password. The leader takes no tasks here, and node1 is the least busy."""
+
+    def prepare(transaction: Transaction) -> None:
+        node = transaction.edit(Node, "node0")
+        node.spec.availability = NODE_AVAILABILITY_PAUSE
+        transaction.update(node)
+        worker = transaction.edit(Node, "node1")
+        worker.role = NODE_ROLE_WORKER
+        transaction.update(worker)
+
+    await rig.set_target()
+    await rig.cluster.store.update(prepare, reason="test")
+    assert await restore(rig, "shop_data", new_name="trial") == ["node2"]
+    assert await restore(rig, "shop_data", new_name="other", target="node1") == ["node1"]
+
+
+async def claim_before_first_start(rig: Rig) -> None:
+    """Lets node1 claim the volume of a service that may run only on node2."""
+    await rig.protect(database(replicas=0, volume="shop_new", on="node2"))
+    await claim(rig.cluster, LocalVolume(name="shop_new"))
+
+
+@with_target
+async def test_a_claim_of_a_node_that_is_down_lifts_no_constraint(rig: Rig) -> None:
+    """No replica depends on the claimed copy, so any node seems to suit its users."""
+    await claim_before_first_start(rig)
+    with patch.object(restores, "node_is_up", return_value=False):
+        assert await restore(rig, "shop_new") == ["node2"]
+
+
+@with_target
+async def test_no_drain_confirms_a_claim(rig: Rig) -> None:
+    """The next node would get the password, and the claimed data would become the latest backup."""
+    await claim_before_first_start(rig)
+    drain = VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source="node1")
+    with pytest.raises(FailedPrecondition, match="orch volume move shop_new NODE"):
+        await transfer(rig, drain)
+    move = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="shop_new", target="node2")
+    assert await transfer(rig, move) == ["node2"]
+
+
+@with_target
+async def test_a_claim_during_an_upgrade_writes_no_new_field(rig: Rig) -> None:
+    """A manager of 0.1.0 stops at the record that clears such a field again."""
+
+    def write(transaction: Transaction) -> None:
+        cluster = transaction.edit(Cluster, cluster_of(transaction).id)
+        cluster.schema_version = 1
+        transaction.update(cluster)
+        record_found(transaction, "node1", LocalVolume(name="found", is_subvolume=True))
+
+    await rig.cluster.store.update(write, reason="test")
+    copy = copy_on(rig.cluster.store, "found", "node1")
+    assert copy is not None
+    assert (copy.is_unconfirmed, copy.is_subvolume) == (False, False)

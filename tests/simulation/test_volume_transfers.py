@@ -199,6 +199,7 @@ async def test_a_node_cannot_attract_the_backup_of_a_service_that_excludes_it(cl
     transfer = Import(api._parts, TransferStreams(api.registry, api.broker), VolumeTransfer(name="vault"))
     with pytest.raises(FailedPrecondition, match="where shop_vault may not run"):
         await transfer._plan_import("", "")
+    transfer._request.target = "node1"
     assert (await transfer._plan_import("", "node1")).target == "node1"
 
 

@@ -19,7 +19,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.access.teams import has_quota, starts_with_team
-from orch_model.compatibility import schema_of
+from orch_model.compatibility import is_converted, schema_of
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.copies import keep_refusal, must_keep
@@ -489,6 +489,9 @@ def _editable(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy:
 
 
 def _save(transaction: Transaction, copy: VolumeCopy) -> None:
+    if (copy.is_unconfirmed or copy.is_subvolume) and not is_converted(cluster_of(transaction)):
+        # A node's report sets these, and a manager of 0.1.0 would stop at the record that clears them.
+        copy.is_unconfirmed = copy.is_subvolume = False
     stored = transaction.get(VolumeCopy, copy.id)
     if stored is None:
         transaction.create(copy)

@@ -14,7 +14,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import member_examples
-from orch_manager.state.protection import policies_of
+from orch_manager.state.protection import is_volume_protected, policies_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     copy_on,
@@ -39,6 +39,7 @@ from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeStandby
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
 from orch_support.text import first_few
@@ -385,16 +386,51 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: its copy is unconfirmed or not on record, or the constraints of all services that mount
             the volume exclude it, in each revision.
     """
-    node = reader.get(Node, plan.target) or Node()
-    tasks = list(_future_users(reader, plan.volumes))
-    revisions = [*tasks, *_with_stable_placement(reader, tasks)]
-    if tasks and all(first_violated(constraints_of(task.spec), node) for task in revisions):
-        why = f"its copy is on {node_name(reader, plan.target)}, where {tasks[0].service_name} may not run"
+    if service := _excluding_service(reader, plan.volumes, plan.target):
+        why = f"its copy is on {node_name(reader, plan.target)}, where {service} may not run"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
     copies = list(filter(None, (copy_on(reader, volume, plan.target) for volume in plan.volumes)))
     if not copies or any(copy.is_unconfirmed for copy in copies):
         why = f"its copy was found on {node_name(reader, plan.target)}, and no task has started with it since"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
+
+
+def check_chosen_target(reader: StoreReader, plan: Plan, original: str) -> None:
+    """Checks every transfer whose target the leader has chosen. That node gets the data, and a confirmed copy.
+
+    `original` is the volume whose backup is restored under a new name, or empty.
+
+    Raises:
+        FailedPrecondition: a person must name the node.
+    """
+    if original and (reader.get(Node, plan.target) or Node()).role == NODE_ROLE_MANAGER:
+        return  # it has the recovery key anyway
+    volumes = (original,) if original else plan.volumes
+    for volume in volumes:
+        if plan.is_import:
+            if service := _excluding_service(reader, [volume], plan.target):
+                why = f"{node_name(reader, plan.target)} would get the data of {service}, which may not run there"
+                raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
+        elif _gains_by_move(reader, volume, plan.source):
+            why = f"{volume} was found on {node_name(reader, plan.source)}, and no task has started with it since"
+            raise FailedPrecondition(plan.what, why, f"if that is its data, run: orch volume move {volume} NODE")
+
+
+def _gains_by_move(reader: StoreReader, volume: str, node_id: str) -> bool:
+    """Returns whether a move could bring an unconfirmed copy into backups, or to users that its node cannot have."""
+    if not (copy_on(reader, volume, node_id) or VolumeCopy()).is_unconfirmed:
+        return False
+    return is_volume_protected(reader, volume) or bool(_excluding_service(reader, [volume], node_id))
+
+
+def _excluding_service(reader: StoreReader, volumes: Collection[str], node_id: str) -> str:
+    """Returns a service that mounts the volumes if the constraints of all exclude a node, or an empty string."""
+    node = reader.get(Node, node_id) or Node()
+    tasks = list(_future_users(reader, volumes))
+    revisions = [*tasks, *_with_stable_placement(reader, tasks)]
+    if tasks and all(first_violated(constraints_of(task.spec), node) for task in revisions):
+        return tasks[0].service_name
+    return ""
 
 
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:

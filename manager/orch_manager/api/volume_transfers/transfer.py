@@ -190,6 +190,9 @@ class Transfer(ABC):
         await self._read(planning.check_quota, plan)
         if not plan.snapshot_id:  # a failover has no other node to choose
             await self._read(planning.check_target, plan)
+            if not self._request.target:
+                original = self._request.name if self._request.new_name and plan.backup_time_unix_ms else ""
+                await self._read(planning.check_chosen_target, plan, original)
 
     async def _check_companions(self, plan: Plan) -> None:
         """Checks that new data on another node does not separate running tasks from their other volumes."""
