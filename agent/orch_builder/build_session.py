@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from orch_builder.builder import Builder
-from orch_builder.callbacks.client import cluster_login, report_event
+from orch_builder.callbacks.client import cluster_base, cluster_login, report_event
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.errors import BuildError
@@ -52,6 +52,7 @@ class BuildEnvironment:
     quota_group: str = ""
     #: The names to which this build may push: those in a relayed call, which the audit log has recorded.
     pushes: tuple[str, ...] = ()
+    node_name: str = "this node"
 
 
 def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Path, cancel: Callable[[], None]) -> None:
@@ -188,6 +189,8 @@ def _build(
         fetch_image=fetch,
         find_login=find_login,
         on_local_base=local_bases.__setitem__,
+        fetch_base=partial(cluster_base, environment.callback_socket, environment.node_name),
+        node_name=environment.node_name,
     )
     image = builder.build(
         inputs.build_contexts[""],
@@ -214,7 +217,7 @@ def _build(
         publisher=publisher,
         progress=progress,
     )
-    return {"id": image.id, "local_bases": local_bases, **publisher.result}
+    return {"id": image.id, "local_bases": local_bases, "node": environment.node_name, **publisher.result}
 
 
 def _run_settings(request: BuildRequest, environment: BuildEnvironment) -> RunSettings:

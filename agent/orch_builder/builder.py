@@ -61,6 +61,8 @@ class Builder:
         find_login: FindLogin = lambda _name: None,
         secrets_dir: Path | None = None,
         on_local_base: Callable[[str, str], None] = lambda _name, _image_id: None,
+        fetch_base: Callable[[str], str] = lambda _name: "",
+        node_name: str = "this node",
     ) -> None:
         """Creates a builder.
 
@@ -71,8 +73,12 @@ class Builder:
             find_login: returns the credentials for a shared cache.
             secrets_dir: a directory on a tmpfs for secret mounts; /dev/shm by default.
             on_local_base: see `Job.on_local_base`.
+            fetch_base: see `Job.fetch_base`.
+            node_name: what messages call this node.
         """
         self._on_local_base = on_local_base
+        self._fetch_base = fetch_base
+        self._node_name = node_name
         self._store = store
         self._runner = runner
         self._fetch_image = fetch_image
@@ -181,6 +187,8 @@ class Builder:
                     epoch_s=reproducible.epoch_s(args.get(reproducible.EPOCH_ARG, "")),
                     fetch_image=self._fetch_image,
                     on_local_base=self._on_local_base,
+                    fetch_base=self._fetch_base,
+                    node_name=self._node_name,
                 )
                 if not no_cache:
                     _import_caches(job, cache_from)

@@ -327,8 +327,9 @@ _ROWS: Final = (
     # The handler also checks that the node needs the image.
     _read("Relay/FetchImage", Callers.AGENTS, "fetch [image {0.reference}] from another node", _HERE, long_lived=True),
     _read("Relay/WantedImages", Callers.AGENTS, "list the images in use", _HERE, long_lived=True),
-    # The handler also checks that the node is a manager or is running a build for a client.
+    # These two handlers also check that the node is a manager or is running a build for a client.
     _read("Relay/BuildLogin", Callers.AGENTS, "get the credentials for [image {0.reference}]", _HERE, long_lived=True),
+    _read("Relay/BuildBase", Callers.AGENTS, "fetch [image {0.reference}] for a build", _HERE, long_lived=True),
     # The handler writes the audit record.
     _read("Relay/ReportNodeRefusal", Callers.AGENTS, "report a refusal", _HERE, long_lived=True),
     # The handler also checks that the node is shutting down.

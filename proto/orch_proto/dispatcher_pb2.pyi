@@ -193,6 +193,55 @@ class BuildLoginRequest(_message.Message):
 Global___BuildLoginRequest: _TypeAlias = BuildLoginRequest  # noqa: Y015
 
 @_typing.final
+class BuildBaseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    reference: _builtins.str
+    """The image's name in the Dockerfile."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        reference: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BuildBaseRequest: _TypeAlias = BuildBaseRequest  # noqa: Y015
+
+@_typing.final
+class BuildBaseResponse(_message.Message):
+    """Empty if the cluster has no such image for this node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_ID_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    image_id: _builtins.str
+    """The image, which the node now has. It gets no name there."""
+    failure: _builtins.str
+    """Why the image did not reach the node."""
+    def __init__(
+        self,
+        *,
+        image_id: _builtins.str = ...,
+        failure: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "image_id", b"image_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BuildBaseResponse: _TypeAlias = BuildBaseResponse  # noqa: Y015
+
+@_typing.final
 class FetchImageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -129,6 +129,11 @@ class RelayStub:
                 request_serializer=orch__proto_dot_dispatcher__pb2.BuildLoginRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_node__pb2.RegistryLogin.FromString,
                 _registered_method=True)
+        self.BuildBase = channel.unary_unary(
+                '/orch.v1.Relay/BuildBase',
+                request_serializer=orch__proto_dot_dispatcher__pb2.BuildBaseRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_dispatcher__pb2.BuildBaseResponse.FromString,
+                _registered_method=True)
         self.ReportNodeRefusal = channel.unary_unary(
                 '/orch.v1.Relay/ReportNodeRefusal',
                 request_serializer=orch__proto_dot_dispatcher__pb2.NodeRefusal.SerializeToString,
@@ -172,6 +177,13 @@ class RelayServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def BuildBase(self, request, context):
+        """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReportNodeRefusal(self, request, context):
         """Adds a request that the node refused on one of its own sockets to the audit log.
         """
@@ -208,6 +220,11 @@ def add_RelayServicer_to_server(servicer, server):
                     servicer.BuildLogin,
                     request_deserializer=orch__proto_dot_dispatcher__pb2.BuildLoginRequest.FromString,
                     response_serializer=orch__proto_dot_node__pb2.RegistryLogin.SerializeToString,
+            ),
+            'BuildBase': grpc.unary_unary_rpc_method_handler(
+                    servicer.BuildBase,
+                    request_deserializer=orch__proto_dot_dispatcher__pb2.BuildBaseRequest.FromString,
+                    response_serializer=orch__proto_dot_dispatcher__pb2.BuildBaseResponse.SerializeToString,
             ),
             'ReportNodeRefusal': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportNodeRefusal,
@@ -328,6 +345,33 @@ class Relay:
             '/orch.v1.Relay/BuildLogin',
             orch__proto_dot_dispatcher__pb2.BuildLoginRequest.SerializeToString,
             orch__proto_dot_node__pb2.RegistryLogin.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BuildBase(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Relay/BuildBase',
+            orch__proto_dot_dispatcher__pb2.BuildBaseRequest.SerializeToString,
+            orch__proto_dot_dispatcher__pb2.BuildBaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -71,6 +71,8 @@ class RelayStub:
     """Returns which of a node's images are still needed. The node removes the others when its disk fills up."""
     BuildLogin: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildLoginRequest, _node_pb2.RegistryLogin]
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
+    BuildBase: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildBaseRequest, _dispatcher_pb2.BuildBaseResponse]
+    """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it."""
     ReportNodeRefusal: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]
     """Adds a request that the node refused on one of its own sockets to the audit log."""
     HandOverVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]
@@ -87,6 +89,8 @@ class RelayAsyncStub(RelayStub):
     """Returns which of a node's images are still needed. The node removes the others when its disk fills up."""
     BuildLogin: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildLoginRequest, _node_pb2.RegistryLogin]  # type: ignore[assignment]
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
+    BuildBase: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildBaseRequest, _dispatcher_pb2.BuildBaseResponse]  # type: ignore[assignment]
+    """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it."""
     ReportNodeRefusal: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]  # type: ignore[assignment]
     """Adds a request that the node refused on one of its own sockets to the audit log."""
     HandOverVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]  # type: ignore[assignment]
@@ -124,6 +128,14 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.RegistryLogin, _abc.Awaitable[_node_pb2.RegistryLogin]]:
         """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
+
+    @_abc_1.abstractmethod
+    def BuildBase(
+        self,
+        request: _dispatcher_pb2.BuildBaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.BuildBaseResponse, _abc.Awaitable[_dispatcher_pb2.BuildBaseResponse]]:
+        """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it."""
 
     @_abc_1.abstractmethod
     def ReportNodeRefusal(

@@ -2569,6 +2569,7 @@ class ImageBuildCall(_message.Message):
     PUSHES_FIELD_NUMBER: _builtins.int
     CACHES_FIELD_NUMBER: _builtins.int
     IS_AUTOMATIC_FIELD_NUMBER: _builtins.int
+    BASES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The image's first tag, for the audit log only."""
     is_automatic: _builtins.bool
@@ -2585,6 +2586,10 @@ class ImageBuildCall(_message.Message):
     def caches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names under which it may write a shared cache."""
 
+    @_builtins.property
+    def bases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The images that the build uses. A worker gets only these from other nodes."""
+
     def __init__(
         self,
         *,
@@ -2593,10 +2598,11 @@ class ImageBuildCall(_message.Message):
         pushes: _abc.Iterable[_builtins.str] | None = ...,
         caches: _abc.Iterable[_builtins.str] | None = ...,
         is_automatic: _builtins.bool = ...,
+        bases: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caches", b"caches", "is_automatic", b"is_automatic", "name", b"name", "pushes", b"pushes", "registries", b"registries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bases", b"bases", "caches", b"caches", "is_automatic", b"is_automatic", "name", b"name", "pushes", b"pushes", "registries", b"registries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -198,8 +198,8 @@ def test_a_build_says_that_another_node_has_a_newer_base(separate_stores: Playgr
         (tmp_path / "Dockerfile").write_text(dockerfile)
         return separate_stores.orch("build", *options, str(tmp_path), ok=False).stderr
 
+    assert "build or load it on node-2" in build("FROM under:1\n", "--node", "node-2")
     build("FROM scratch\nENV A=1\n", "--tag", "under:1")
-    assert "orch push --to-cluster under:1" in build("FROM under:1\n", "--node", "node-2")
     assert "WARNING" not in build("FROM under:1\n")
     build("FROM scratch\nENV A=2\n", "--tag", "under:1", "--node", "node-3")
     advice = "push --to-cluster --node node-3 under:1"
@@ -207,6 +207,30 @@ def test_a_build_says_that_another_node_has_a_newer_base(separate_stores: Playgr
         assert advice in build("FROM under:1\n", *options)
     separate_stores.orch(*advice.split())
     assert "WARNING" not in build("FROM under:1\n")
+
+
+@pytest.mark.long
+def test_a_build_fetches_its_base_from_another_node(separate_stores: Playground, tmp_path: Path) -> None:
+    """A team builds on an administrator's newest image, on a manager and on a worker, and gets advice that suits it."""
+
+    def build(dockerfile: str, *options: str, env: dict[str, str] | None = None, ok: bool = True) -> str:
+        (tmp_path / "Dockerfile").write_text(dockerfile)
+        return separate_stores.orch("build", *options, str(tmp_path), env=env, ok=ok).stderr
+
+    with separate_stores.team("mill"):
+        member = separate_stores.user("miller", "--team=mill")
+        for value in ("first", "second"):
+            build(f"FROM scratch\nCOPY Dockerfile /{value}\n", "--tag", "far:1", "--node", "node-3")
+            dockerfile = f"FROM far:1\nCOPY --from=far:1 /{value} /copy\n"
+            assert "WARNING" not in build(dockerfile, env=member)
+            assert "WARNING" not in build(dockerfile, "--node", "node-2", env=member)
+            assert "WARNING" not in build(dockerfile)
+        assert list(image_ids_by_node(separate_stores, "far:1")) == ["node-3"]
+        assert "ask an admin to load it on node-1" in build("FROM far:2\n", env=member, ok=False)
+        build("FROM scratch\nENV A=1\n", "--tag", "far:1")
+        warning = build("FROM far:1\n", "--node", "node-3", env=member)
+        assert "this build on node-3" in warning
+        assert "ask an admin to run: orch push --to-cluster --node node-1 far:1" in warning
 
 
 @pytest.mark.long

@@ -152,6 +152,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Relay/Open": {"hello": {"node_id": WORKER}},
         "Relay/FetchImage": {"node_id": WORKER, "reference": "web:1", "image_id": IMAGE_ID},
         "Relay/WantedImages": {"node_id": WORKER},
+        "Relay/BuildBase": {"node_id": WORKER, "reference": "web:1"},
         "Relay/BuildLogin": {"node_id": WORKER, "reference": "web:1"},
         "Relay/HandOverVolumes": {"node_id": WORKER},
         "Relay/ReportNodeRefusal": {"node_id": WORKER},

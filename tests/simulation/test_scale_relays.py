@@ -51,7 +51,7 @@ def test_the_images_in_use_are_found_beside_the_event_loop() -> None:
     async def scenario() -> None:
         calling_as(LOCAL)
         store = mock.create_autospec(Store, instance=True)
-        await RelayService(store, *[mock.Mock()] * 4).WantedImages(WantedImagesRequest(), None)
+        await RelayService(store, *[mock.Mock()] * 4, bases=mock.Mock()).WantedImages(WantedImagesRequest(), None)
         assert [call[0] for call in store.method_calls] == ["read_barrier", "read_in_thread"]
 
     run(scenario())

@@ -35,6 +35,7 @@ class BuildServer:
 
     Args:
         workers: the pool that runs the builds.
+        node_name: this node's name.
         images: the image store's directory.
         runtime_socket: the socket of the runtime that runs build steps.
         network_socket: the control socket of the network process.
@@ -50,6 +51,7 @@ class BuildServer:
         self,
         workers: ImageWorkers,
         *,
+        node_name: str,
         images: Path,
         runtime_socket: Path,
         network_socket: Path,
@@ -70,6 +72,7 @@ class BuildServer:
             network_socket=str(network_socket),
             callback_socket=str(callback_socket),
             host_gateway=host_gateway,
+            node_name=node_name,
         )
         self._socket = path
 

@@ -99,6 +99,7 @@ class BuildSettings(Message, frozen=True):
     local_uid: str = ""
     quota_group: str = ""
     pushes: tuple[str, ...] = ()
+    node_name: str = ""
 
 
 # ---- from the job ----------------------------------------------------------------------------------

@@ -229,6 +229,7 @@ def _environment(settings: messages.BuildSettings) -> build_session.BuildEnviron
         local_uid=settings.local_uid,
         quota_group=settings.quota_group,
         pushes=settings.pushes,
+        node_name=settings.node_name,
     )
 
 

@@ -4,7 +4,16 @@ import socket
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_builder.callbacks.messages import Answer, BuildRefused, Callback, FindLogin, ImageEvent
+from orch_builder.callbacks.messages import (
+    BASE_WAIT_S,
+    Answer,
+    BuildRefused,
+    Callback,
+    FetchBase,
+    FindLogin,
+    ImageEvent,
+)
+from orch_images.errors import ImageError
 from orch_images.registry.credentials import Login
 from orch_kernel.private_root import outside
 from orch_support.helper_protocol import AgentChannel
@@ -22,6 +31,18 @@ def cluster_login(socket_path: Path | None, image: str) -> Login | None:
     return _call(socket_path, FindLogin(image)).login
 
 
+def cluster_base(socket_path: Path | None, node_name: str, image: str) -> str:
+    """Fetches an image that another node has built or loaded. Returns its ID, or "" if the cluster offers none.
+
+    Raises:
+        ImageError: the transfer failed. A registry's image of that name must not take its place.
+    """
+    answer = _call(socket_path, FetchBase(image), BASE_WAIT_S)
+    if answer.failure:
+        raise ImageError(f"cannot copy {image} to {node_name}, which builds: {answer.failure}")
+    return answer.image_id
+
+
 def report_refusal(socket_path: Path | None, uid: str) -> None:
     """Reports to the audit log that a local user's build was refused."""
     _call(socket_path, BuildRefused(uid))
@@ -32,13 +53,13 @@ def report_event(socket_path: Path | None, action: str, subject: str, attributes
     _call(socket_path, ImageEvent(action, subject, dict(attributes)))
 
 
-def _call(socket_path: Path | None, request: Callback) -> Answer:
+def _call(socket_path: Path | None, request: Callback, wait_s: float = _WAIT_S) -> Answer:
     """Returns the daemon's response, which is empty if the call fails."""
     if socket_path is None:
         return Answer()
     try:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(_WAIT_S)
+            connection.settimeout(wait_s)
             outside(lambda: connection.connect(str(socket_path)))
             agent = AgentChannel(connection)
             agent.send(request)

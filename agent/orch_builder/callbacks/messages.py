@@ -3,9 +3,18 @@
 from orch_images.registry.credentials import Login
 from orch_support.helper_protocol import Message
 
+#: How long a `FetchBase` may take. The manager gives up on a transfer before that.
+BASE_WAIT_S = 660.0
+
 
 class FindLogin(Message, frozen=True):
     """Asks for the cluster's credentials for an image."""
+
+    image: str
+
+
+class FetchBase(Message, frozen=True):
+    """Asks for an image that another node has built or loaded."""
 
     image: str
 
@@ -24,10 +33,13 @@ class ImageEvent(Message, frozen=True):
     attributes: dict[str, str]
 
 
-Callback = FindLogin | BuildRefused | ImageEvent
+Callback = FindLogin | FetchBase | BuildRefused | ImageEvent
 
 
 class Answer(Message, frozen=True):
     """The daemon's answer to every call."""
 
     login: Login | None = None
+    #: The fields of `BuildBaseResponse`.
+    image_id: str = ""
+    failure: str = ""

@@ -1,4 +1,4 @@
-"""Gives builds access to the cluster's registry credentials and audit log.
+"""Gives builds access to the cluster's base images, registry credentials and audit log.
 
 A build process has no connection to a manager, so it calls the agent over a root-only socket.
 """
@@ -12,7 +12,15 @@ from pathlib import Path
 
 import grpc
 
-from orch_builder.callbacks.messages import Answer, BuildRefused, Callback, FindLogin, ImageEvent
+from orch_builder.callbacks.messages import (
+    BASE_WAIT_S,
+    Answer,
+    BuildRefused,
+    Callback,
+    FetchBase,
+    FindLogin,
+    ImageEvent,
+)
 from orch_images.registry.credentials import Login, to_login
 from orch_model.events import StoreEventSink
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -56,23 +64,38 @@ class BuildCallbacks:
                 self._socket.unlink(missing_ok=True)
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError, ValueError, TimeoutError):
+        # A channel that closes cancels its calls, and the build must not go on waiting.
+        with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(2 * RPC_TIMEOUT_S):
                 request = decode(await reader.readline(), Callback)
-                writer.write(encode(await self._handle(request)))
+            writer.write(encode(await self._handle(request)))
+            async with asyncio.timeout(RPC_TIMEOUT_S):
                 await writer.drain()
-        writer.close()
 
     async def _handle(self, request: Callback) -> Answer:
         match request:
             case FindLogin(image):
                 return Answer(await self._login(image))
+            case FetchBase(image):
+                return await self._base(image)
             case ImageEvent(action, subject, attributes):
                 self.on_event(action, subject, attributes)
             case BuildRefused(uid):
                 refused = AuditAction(f"build an image as UID {uid}")
                 record_refusal(LOCAL_BUILD, Caller(CallerKind.LOCAL), refused, Denial.POLICY)
         return Answer()
+
+    async def _base(self, reference: str) -> Answer:
+        channel = self._channel()
+        if channel is None:
+            return Answer()
+        request = dispatcher.BuildBaseRequest(node_id=self._node_id, reference=reference)
+        try:
+            response = await dispatcher_pb2_grpc.RelayStub(channel).BuildBase(request, timeout=BASE_WAIT_S)
+        except grpc.aio.AioRpcError as error:  # A build needs no manager.
+            log.info("build.base_unavailable", image=reference, reason=error.code().name)
+            return Answer()
+        return Answer(image_id=response.image_id, failure=response.failure)
 
     async def _login(self, reference: str) -> Login | None:
         channel = self._channel()

@@ -90,6 +90,9 @@ class Job:
     only_imported: bool = False
     epoch_s: int | None = None
     fetch_image: FetchImage | None = None
+    #: Fetches an image that is in no registry from another node. Returns its ID, or "" if there is none.
+    fetch_base: Callable[[str], str] = lambda _name: ""
+    node_name: str = "this node"
     #: Receives the name and ID of each image that the build uses by a tag that no registry has given it.
     on_local_base: Callable[[str, str], None] = lambda _name, _image_id: None
     stop: threading.Event = field(default_factory=threading.Event)
@@ -100,6 +103,8 @@ class Job:
     _fetching: threading.Lock = field(default_factory=threading.Lock)
     #: The local name of each image that this build has pulled, by name and platform.
     _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
+    #: The results of `fetch_base`, so that all stages use the same image.
+    _bases: dict[str, str] = field(default_factory=dict)
 
     def expanded(self, state: StageState, item: Instruction, word: str, *, is_text: bool = False) -> str:
         """Expands the variables in a word. With `is_text`, for heredocs and the JSON form, quotes are kept.
@@ -156,17 +161,27 @@ class Job:
                     raise ImageNotFound(
                         f"{error} (this build uses only local base images and does not pull)"
                     ) from error
+            stored = name if self.pull else self._stored_name(name)
             if not self.pull or (name, platform) in self._pulled:  # With --pull, a build pulls each image once.
                 with contextlib.suppress(ImageNotFound):
-                    return select(self.store, self._pulled.get((name, platform), name), platform, best_only=True)
+                    return select(self.store, self._pulled.get((name, platform), stored), platform, best_only=True)
             try:
                 local_name = self.fetch_image(name, platform) or name
             except ImageError as error:
                 if self.pull:
                     raise
-                return self._local_substitute(name, error)
+                return self._local_substitute(stored, error)
             self._pulled[name, platform] = local_name
             return select(self.store, local_name, platform)
+
+    def _stored_name(self, name: str) -> str:
+        """Returns the name, or the ID of another node's image if this node has none under the name."""
+        if name not in self._bases:
+            with contextlib.suppress(ImageNotFound):
+                self.store.resolve(name)
+                return name
+            self._bases[name] = self.fetch_base(name)
+        return self._bases[name] or name
 
     def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
         """Falls back to a local image for another platform with a warning, like BuildKit, or raises `pull_error`."""
@@ -175,7 +190,8 @@ class Job:
         except ImageNotFound:
             if "/" in name or name.startswith("sha256:"):
                 raise pull_error from None
-            advice = f"if it is your own image on another node, run: orch push --to-cluster {name}"
+            remedy = "ask an admin to load it" if self.store.scope.refusal(name) else "build or load it"
+            advice = f"if it is your own image, {remedy} on {self.node_name}, where this build ran"
             raise ImageError(f"{pull_error}; {advice}") from pull_error
         self.log.emit_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
         return image

@@ -192,8 +192,9 @@ def _parse_event(fields: object) -> BuildEvent:
 
 def _parse_result(result: object) -> BuildResult:
     match result:
-        case {"id": image_id, "digest": digest, "manifests": dict(manifests), "local_bases": dict(bases)}:
-            return BuildResult(_parse_digest(image_id), _parse_digest(digest) if digest else "", manifests, bases)
+        case {"id": image_id, "digest": digest, "manifests": dict(manifests), "local_bases": dict(bases), **rest}:
+            node = str(rest.get("node", ""))
+            return BuildResult(_parse_digest(image_id), _parse_digest(digest) if digest else "", manifests, bases, node)
         case {"id": image_id}:  # from a node of 0.1.0
             return BuildResult(_parse_digest(image_id))
     raise SessionBroken("the node sent an invalid result")

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from orch._builds.session import ClientSession, OnEvent
 from orch._builds.source import BuildSource
-from orch._builds.used_registries import used_registries
+from orch._builds.used_registries import used_bases, used_registries
 from orch._connection.connection import Connection
 from orch._connection.contexts import Context
 from orch._connection.targets import find_target
@@ -26,6 +26,8 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import Cancelled, OrchError, OutcomeUnknown, Unavailable
 
 _OUTCOME_WAIT_S: Final = 2.0
+#: The bound of `ImageBuildCall.bases`.
+_BASES_MAX: Final = 256
 #: Runs an encoded request on a builder.
 Transport = Callable[[dict[str, Any], BuildSource, OnEvent], Awaitable[BuildResult]]
 
@@ -91,8 +93,10 @@ async def run_through_manager(
     """
     pushes = request.get("push", ())
     name = next(iter(request["names"] or pushes), "")
-    registries = await asyncio.to_thread(used_registries, request)
+    bases = await asyncio.to_thread(used_bases, request)
+    registries = used_registries(request, bases)
     call = ImageBuildCall(name=name, registries=registries, pushes=pushes, caches=request.get("cache_to", ()))
+    call.bases.extend(bases[:_BASES_MAX])
     logins = None
     if isinstance(node, Node):
         call.is_automatic = True

@@ -1,4 +1,4 @@
-"""Finds the registries that a build uses, so that a worker receives only the credentials it needs.
+"""Finds the bases and registries that a build uses, so that a worker receives only the images and logins it needs.
 
 The node also parses the Dockerfile, but cannot be trusted to choose which credentials it receives. If the scan misses a
 registry, the node has to use its own credentials. The gateway scans the Dockerfiles of all its clients, so this search
@@ -10,13 +10,14 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import ChainMap
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
 from orch_model.builds.dockerfile import mount_specs
 from orch_model.builds.dockerfile.parser import Dockerfile, parse
 from orch_model.builds.errors import DockerfileError
 from orch_model.builds.expand import expand
+from orch_model.images.references import unambiguous
 from orch_model.images.registries import registry_of
 
 #: The gateway scans the Dockerfiles of its clients, and variables can multiply a text. No image name is this long.
@@ -27,15 +28,20 @@ _PATTERN_COST = 100
 _WITH_PATTERN = re.compile(r"\$\{[^{}:]+?[#%/]")
 
 
-def used_registries(request: Mapping[str, Any]) -> list[str]:
-    """Returns the registries of the images that an encoded build request names."""
+def used_bases(request: Mapping[str, Any]) -> list[str]:
+    """Returns the images that an encoded build request builds on or copies from, as the builder spells them."""
     image_contexts = request.get("images", {})
     context_names = {*image_contexts, *request.get("folders", ()), *request.get("urls", ())}
     images: set[str] = set()
     with contextlib.suppress(DockerfileError):  # the node reports it
         # A named context takes the place of the image with that name.
         images = set(_images(parse(request["dockerfile"]), request.get("build_args", {}))) - context_names
-    images.update(image_contexts.values(), *(request.get(key, ()) for key in ("cache_from", "cache_to", "push")))
+    return sorted({unambiguous(image) for image in (*images, *image_contexts.values())})
+
+
+def used_registries(request: Mapping[str, Any], bases: Iterable[str]) -> list[str]:
+    """Returns the registries of a request's `used_bases`, caches and pushes."""
+    images = set(bases).union(*(request.get(key, ()) for key in ("cache_from", "cache_to", "push")))
     return sorted({registry_of(image) for image in images if not image.startswith("sha256:")})
 
 

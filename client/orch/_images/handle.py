@@ -21,6 +21,7 @@ from orch._images.delivery import DeliveryResult, current_image, deliver, inspec
 from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
 from orch._node_calls import NodeResult, call_nodes
+from orch_model.access.image_scope import ImageScope
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build, BuildResult
 from orch_proto import node_pb2 as calls
@@ -313,8 +314,10 @@ class Images:
                     newest = await current_image(self._connection, name)
                     if newest and newest.id != image_id:
                         node = newest.node_hostname
-                        advice = f"to build on that one, first run: orch push --to-cluster --node {node} {name}"
-                        text = f"this build has used an older {name} than {node} has; {advice}"
+                        scope = ImageScope(await self._connection.team())
+                        run = "ask an admin to run" if scope.refusal(name) else "run"
+                        advice = f"to build on that one, first {run}: orch push --to-cluster --node {node} {name}"
+                        text = f"this build on {result.node} has used an older {name} than {node} has; {advice}"
                         await report(on_event, BuildEvent(BuildEventKind.WARNING, 0, text))
 
     async def _build(self, build: Build, source: BuildSource | None, node: str, on_event: OnEvent) -> BuildResult:

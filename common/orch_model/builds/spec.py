@@ -143,6 +143,8 @@ class BuildResult:
     manifests: PushedManifests | None = field(default=None, repr=False, compare=False)
     #: The ID of each image that the build has used by a tag that no registry has given it, by that tag.
     local_bases: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
+    #: What the node that has built the image calls itself.
+    node: str = field(default="", repr=False, compare=False)
 
 
 def decode_dockerfile(data: bytes) -> str:

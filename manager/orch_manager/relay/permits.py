@@ -27,6 +27,10 @@ class NodePermits:
         """Returns whether a node may fetch an image."""
         return any(node == node_id and call.image_fetch.image_id == image_id for node, call in self._active)
 
+    def may_build_on(self, node_id: str, name: str) -> bool:
+        """Returns whether a node is running a build that uses an image."""
+        return any(node == node_id and name in call.image_build.bases for node, call in self._active)
+
     def may_log_in(self, node_id: str, registry: str) -> bool:
         """Returns whether a node is running a build that pulls from a registry."""
         return any(node == node_id and registry in call.image_build.registries for node, call in self._active)

@@ -8,6 +8,7 @@ from typing import Any
 
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.build_bases import BuildBases
 from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.image_delivery import ImageDelivery
 from orch_manager.relay.images_in_use import images_in_use
@@ -15,6 +16,8 @@ from orch_manager.relay.permits import NodePermits
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_proto.dispatcher_pb2 import (
+    BuildBaseRequest,
+    BuildBaseResponse,
     BuildLoginRequest,
     FetchImagePart,
     FetchImageRequest,
@@ -43,6 +46,7 @@ class RelayService(RelayServicer):
         delivery: serves `FetchImage`.
         permits: the builds that nodes are running.
         hand_over: serves `HandOverVolumes` for a node's ID.
+        bases: serves `BuildBase`.
     """
 
     def __init__(
@@ -52,12 +56,15 @@ class RelayService(RelayServicer):
         delivery: ImageDelivery,
         permits: NodePermits,
         hand_over: Callable[[str], Awaitable[list[str]]],
+        *,
+        bases: BuildBases,
     ) -> None:
         self._store = store
         self._broker = broker
         self._delivery = delivery
         self._permits = permits
         self._hand_over = hand_over
+        self._bases = bases
 
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
         """Connects an agent's stream to the waiting caller."""
@@ -80,6 +87,11 @@ class RelayService(RelayServicer):
         """Returns registry credentials for a build."""
         del context
         return build_credentials(self._store, self._permits, request)
+
+    async def BuildBase(self, request: BuildBaseRequest, context: Any) -> BuildBaseResponse:
+        """Brings a base image to the node that builds."""
+        del context
+        return await self._bases.supply(request)
 
     async def HandOverVolumes(self, request: HandOverVolumesRequest, context: Any) -> HandOverVolumesResponse:
         """Sends the last snapshots of a node that shuts down."""

@@ -62,6 +62,7 @@ from orch_manager.notifications.notifier import Notifier
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, ObjectCollector, RaftObserver, StateCollector
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.build_bases import BuildBases
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.relay.image_delivery import ImageDelivery
 from orch_manager.relay.permits import NodePermits
@@ -243,7 +244,8 @@ class Manager:
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         delivery = ImageDelivery(self.store, broker, calls, permits)
-        self._relays = RelayService(self.store, broker, delivery, permits, transfers.hand_over)
+        bases = BuildBases(self.store, calls, image_copies, permits)
+        self._relays = RelayService(self.store, broker, delivery, permits, transfers.hand_over, bases=bases)
         self._autolock = Autolock(self.store, options.node_id, options.unlock_key, self._migration.lock, peers)
         self.control = ControlService(
             self.store,

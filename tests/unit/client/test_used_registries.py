@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from orch._builds.used_registries import used_registries
+from orch._builds.used_registries import used_bases, used_registries
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,8 @@ from orch._builds.used_registries import used_registries
 )
 def test_only_images_count(dockerfile: str, options: dict[str, Any], expected: list[str]) -> None:
     """Every way to name an image counts. Stages, contexts, comments and commands do not."""
-    assert used_registries({"dockerfile": dockerfile, **options}) == expected
+    request = {"dockerfile": dockerfile, **options}
+    assert used_registries(request, used_bases(request)) == expected
 
 
 @pytest.mark.parametrize("repeats", [2, 250])
@@ -39,5 +40,5 @@ def test_a_hostile_dockerfile_compiles_few_patterns(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr("orch_model.builds.expand.shell_regex", record)
     lines = [f"ARG p={'*a' * 255}", *(f"ARG x=${{v#{number}{'$p' * repeats}}}" for number in range(1000))]
-    assert used_registries({"dockerfile": "\n".join([*lines, "FROM r.test/base"])}) == ["r.test"]
+    assert used_registries({}, used_bases({"dockerfile": "\n".join([*lines, "FROM r.test/base"])})) == ["r.test"]
     assert sum(compiled) < 60_000

@@ -50,6 +50,7 @@ class ImageJobs:
         self.build_callbacks = BuildCallbacks(membership.node_id, callback_socket, channel)
         self.builds = BuildServer(
             workers,
+            node_name=membership.hostname or options.hostname,
             images=stores.images.root,
             runtime_socket=runtime_socket,
             network_socket=network_socket,

@@ -1,0 +1,63 @@
+"""Brings a base image that is in no registry to the node that builds, so that a build works on any node.
+
+The copy gets no name. The node therefore asks again in each build, and never builds on a copy that is out of date.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.relay.image_copies import ImageCopies
+from orch_manager.relay.permits import NodePermits
+from orch_manager.state.image_sources import is_trusted
+from orch_manager.store.tables import StoreReader
+from orch_model.images.origins import is_in_no_registry
+from orch_proto.dispatcher_pb2 import BuildBaseRequest, BuildBaseResponse
+from orch_proto.node_pb2 import ImageInspectCall, ImageSummary, NodeCall
+from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import OrchError
+
+_IMAGE_ID: Final = re.compile(r"sha256:[0-9a-f]{64}")
+
+
+class BuildBases:
+    """The handler for `Relay.BuildBase`."""
+
+    def __init__(self, reader: StoreReader, calls: NodeCallClient, copies: ImageCopies, permits: NodePermits) -> None:
+        self._reader = reader
+        self._calls = calls
+        self._copies = copies
+        self._permits = permits
+
+    async def supply(self, request: BuildBaseRequest) -> BuildBaseResponse:
+        """Has a node fetch the image that a deploy would choose. A worker gets only what a client's build names.
+
+        Raises:
+            PermissionDenied: the caller is a different node.
+        """
+        current_call().require_node(request.node_id)
+        node = self._reader.get(Node, request.node_id)
+        is_manager = node is not None and node.role == NODE_ROLE_MANAGER
+        if not is_manager and not self._permits.may_build_on(request.node_id, request.reference):
+            return BuildBaseResponse()
+        image = await self._tagged_last(request.reference)
+        if image is None or not is_in_no_registry(image):
+            return BuildBaseResponse()
+        try:
+            await self._copies.bring(request.node_id, image.id, name="")
+        except OrchError as error:
+            return BuildBaseResponse(failure=error.why or error.what)
+        return BuildBaseResponse(image_id=image.id)
+
+    async def _tagged_last(self, name: str) -> ImageSummary | None:
+        if "@" in name:  # Not even a trusted node may say what a digest means.
+            return None
+        trusted = [node for node in await self._calls.nodes_to_call(None) if is_trusted(node, name)]
+        responses = await self._calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))
+        claimed = (response.result.image_inspect.image for response in responses)
+        images = (image for image in claimed if _IMAGE_ID.fullmatch(image.id))
+        return max(images, key=lambda image: image.tagged_at_unix_ms, default=None)
