@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.state.image_sources import is_trusted, may_be_source
+from orch_manager.relay.build_bases import local_base
+from orch_manager.state.image_sources import may_be_source
 from orch_model.builds.order import recorded_bases
-from orch_model.images.origins import is_in_no_registry
-from orch_proto.node_pb2 import ImageInspectCall, ImageListCall, ImageSummary, NodeCall
+from orch_proto.node_pb2 import ImageListCall, NodeCall
 from orch_proto.objects_pb2 import Node
 
 #: What `SavedBackup.base_images` can hold.
@@ -40,18 +40,10 @@ async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[
     users = list(images.items())
     for user_id, user in users:  # the list grows
         for name in sorted(recorded_bases(user, labels.get(user_id, ())) & holders.keys()):
-            base = await _newest(calls, holders.pop(name), name)
-            entry = f"{name}@{base.id}"
-            if len(entry) <= room_bytes and _ENTRY.fullmatch(entry) and is_in_no_registry(base):
+            base_id = await local_base(calls, holders.pop(name), name)
+            entry = f"{name}@{base_id}"
+            if len(entry) <= room_bytes and _ENTRY.fullmatch(entry):
                 room_bytes -= len(entry)
-                bases[name] = base.id
-                users.append((base.id, name))
+                bases[name] = base_id
+                users.append((base_id, name))
     return bases
-
-
-async def _newest(calls: NodeCallClient, nodes: Sequence[Node], name: str) -> ImageSummary:
-    """Returns the image that got a name last. It is empty if no trusted node has one."""
-    trusted = [node for node in nodes if is_trusted(node, name)]
-    responses = await calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))
-    found = (each.result.image_inspect.image for each in responses if each.result.HasField("image_inspect"))
-    return max(found, key=lambda image: image.tagged_at_unix_ms, default=ImageSummary())

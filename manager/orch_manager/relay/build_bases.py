@@ -6,6 +6,7 @@ The copy gets no name. The node therefore asks again in each build, and never bu
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -44,20 +45,23 @@ class BuildBases:
         is_manager = node is not None and node.role == NODE_ROLE_MANAGER
         if not is_manager and not self._permits.may_build_on(request.node_id, request.reference):
             return BuildBaseResponse()
-        image = await self._tagged_last(request.reference)
-        if image is None or not is_in_no_registry(image):
+        image_id = await local_base(self._calls, await self._calls.nodes_to_call(None), request.reference)
+        if not image_id:
             return BuildBaseResponse()
         try:
-            await self._copies.bring(request.node_id, image.id, name="")
+            await self._copies.bring(request.node_id, image_id, name="")
         except OrchError as error:
             return BuildBaseResponse(failure=error.why or error.what)
-        return BuildBaseResponse(image_id=image.id)
+        return BuildBaseResponse(image_id=image_id)
 
-    async def _tagged_last(self, name: str) -> ImageSummary | None:
-        if "@" in name:  # Not even a trusted node may say what a digest means.
-            return None
-        trusted = [node for node in await self._calls.nodes_to_call(None) if is_trusted(node, name)]
-        responses = await self._calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))
-        claimed = (response.result.image_inspect.image for response in responses)
-        images = (image for image in claimed if _IMAGE_ID.fullmatch(image.id))
-        return max(images, key=lambda image: image.tagged_at_unix_ms, default=None)
+
+async def local_base(calls: NodeCallClient, nodes: Iterable[Node], name: str) -> str:
+    """Returns the ID of the image that got a name last on a trusted node, or "" if it is missing or in a registry."""
+    if "@" in name:  # Not even a trusted node may say what a digest means.
+        return ""
+    trusted = [node for node in nodes if is_trusted(node, name)]
+    responses = await calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))
+    claimed = (response.result.image_inspect.image for response in responses)
+    images = (image for image in claimed if _IMAGE_ID.fullmatch(image.id))
+    newest = max(images, key=lambda image: image.tagged_at_unix_ms, default=ImageSummary())
+    return newest.id if is_in_no_registry(newest) else ""
