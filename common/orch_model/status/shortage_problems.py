@@ -34,7 +34,11 @@ _WORDINGS: Final = {
     "volume": _Wording(
         "volume", "Delete files in the volume, enlarge the disk, or run `orch volume move {name} NODE`."
     ),
-    "images": _Wording("images", "Remove the unused images, or enlarge the disk.", "orch image prune -a --node {node}"),
+    "images": _Wording(
+        "images",
+        "Enlarge the disk, or run `orch image prune -a --node {node}`. "
+        "That also removes unused images that no registry has.",
+    ),
     "cache": _Wording("the build cache", "Remove the build cache.", "orch builder prune --node {node}"),
     "layers": _Wording(
         "container layers",
@@ -149,7 +153,7 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
         name,
         summary,
         cause,
-        wording.advice.format(name=quote(largest.name), du=du),
+        wording.advice.format(name=quote(largest.name), node=quote(name), du=du),
         wording.command.format(node=quote(name)),
         since_unix_ms=shortage.since_unix_ms,
     )

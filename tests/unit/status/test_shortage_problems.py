@@ -30,6 +30,13 @@ def test_the_advice_is_for_the_largest_consumer() -> None:
     assert only(_filled_by()).command == only(_filled_by(Consumer(kind="new"))).command
 
 
+def test_pruning_images_is_only_advice() -> None:
+    """The command must lose no data, and an unused image may be the only copy of a base that was loaded."""
+    problem = only(_filled_by(Consumer(kind="images", amount=60 << 30)))
+    assert problem.command == "orch system df --node node-2"
+    assert "`orch image prune -a --node node-2`" in problem.advice
+
+
 def test_a_small_consumer_is_not_said_to_use_most() -> None:
     assert only(_filled_by(Consumer(kind="logs", amount=2 << 30))).cause.endswith("many consumers include logs (2G)")
 
