@@ -2,6 +2,7 @@
 # Installs missing packages on a Debian or Ubuntu host, and creates .venv from the lock file.
 #
 #   deploy/prepare-host.sh                   packages for a node and the examples, plus .venv
+#   deploy/prepare-host.sh --no-dev-tools    the same, but .venv gets only what orch needs to run
 #   deploy/prepare-host.sh --tests           also the packages for the tests
 #   deploy/prepare-host.sh --python-only     only .venv, for unit tests or a remote client
 #   deploy/prepare-host.sh --packages-only   only the packages for a node
@@ -47,7 +48,7 @@ fail() { say "$*"; exit 1; }
 needs=("${node_needs[@]}")
 case "${1:-}" in
   --packages-only) ;;
-  "") needs+=("${example_needs[@]}") ;;
+  "" | --no-dev-tools) needs+=("${example_needs[@]}") ;;
   --tests) needs+=("${example_needs[@]}" "${test_needs[@]}") ;;
   --python-only | --print-python) needs=() ;;
   *) fail "unknown option $1: see the usage at the top of this script" ;;
@@ -161,7 +162,13 @@ if [ "${1:-}" = --packages-only ]; then exit; fi
 
 # The stamp covers every input of .venv. It is written last, so an interrupted installation is redone.
 stamp="$python $("$python" -I -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock | sha256sum) $PWD"
-if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
+installed_stamp=$(cat "$venv/orch-stamp" 2>/dev/null || true)
+only=()
+if [ "${1:-}" = --no-dev-tools ] && [ "$installed_stamp" != "$stamp" ]; then
+  stamp+=" without development tools"
+  only=($(<deploy/node-packages.txt) editables)
+fi
+if [ "$installed_stamp" != "$stamp" ]; then
   say "creating $venv (with $python)"
   if [ "$(resolve_python "$venv/bin/python")" != "$python" ] || ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null; then
     [ -e "$venv/pyvenv.cfg" ] || [ -z "$(ls -A "$venv" 2>/dev/null)" ] ||
@@ -170,7 +177,7 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   fi
   quiet=(--quiet --quiet --disable-pip-version-check --no-input)
   # Install the hash-checked dependencies first, so that orch is built with the locked backend.
-  bash deploy/install-locked.sh "$venv/bin/python"
+  bash deploy/install-locked.sh "$venv/bin/python" "${only[@]}"
   # pip would compile on one core. Like pip, ignore files that are not valid Python.
   "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true
   # Before 0.1.0 the distribution was called orch. Both would own the same files.

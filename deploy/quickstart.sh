@@ -12,7 +12,7 @@ case "${1:-}" in
   *) printf 'quickstart: unknown option %s: the only option is --setup-only\n' "$1" >&2; exit 2 ;;
 esac
 
-ORCH_VENV=.venv deploy/prepare-host.sh
+ORCH_VENV=.venv deploy/prepare-host.sh --no-dev-tools
 orch="$PWD/.venv/bin/orch"
 if [ "${1:-}" = --setup-only ]; then
   "$orch" version --client 2>/dev/null || "$orch" version
