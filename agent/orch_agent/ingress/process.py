@@ -273,3 +273,4 @@ class HaproxyProcess:
                 log.info("ingress.stopped")
             shutil.rmtree(self.files.directory, ignore_errors=True)
             self._silent_since_s = None
+            self._no_reload_until_s = 0.0

@@ -103,6 +103,8 @@ class Ingress:
                 return 0
             return int(x509.load_pem_x509_certificate(found.pem).not_valid_after_utc.timestamp()) * 1000
 
+        if self._driver is not None and self._driver.is_preparing:
+            return False
         service_ids = self._served.keys() & call.service_ids
         routes = [route for key in service_ids for route in self._served[key]]
         guards = [self._served_guards[key] for key in service_ids]
@@ -363,8 +365,14 @@ class Ingress:
         return not await self._reload(driver, reason)
 
     async def _reload(self, driver: Driver, reason: str) -> bool:
-        if not self.process.is_enabled or not await self.process.reload(driver.api, reason):
+        """Returns whether the process is being replaced."""
+        if not self.process.is_enabled:
             return False
+        if not await self.process.reload(driver.api, reason):
+            if not driver.is_preparing:
+                return False
+            await self._terminate()  # it would never take clients
+            return True
         if self.is_serving:
             for sample in await driver.samples():
                 self._report_final(sample)

@@ -52,6 +52,21 @@ async def test_the_first_clients_wait_for_the_routes(rig: Rig) -> None:
     assert [each.status for each in await early] == [200, 308]
 
 
+@pytest.mark.long
+@with_rig(start_ms=3000)
+async def test_a_failed_first_reload_starts_afresh(rig: Rig) -> None:
+    """The first process takes no clients, so it must not stay."""
+
+    def damage_once() -> None:
+        del rig.haproxy.write_config
+        rig.haproxy.files.write("backends/b0.cfg", "global\n  damaged\n")
+
+    rig.haproxy.write_config = damage_once
+    await rig.assign("web", SHOP, tasks=["web"])
+    await until(lambda: rig.ingress.is_serving)
+    assert (await rig.ask("shop.test/")).status == 200
+
+
 @with_rig()
 async def test_life_cycle(rig: Rig) -> None:
     """HAProxy runs without privileges, and only while there is a route. Its last requests finish."""
