@@ -172,10 +172,11 @@ class Distributor:
                 self._wake(task.node_id)  # it replaces a failed task
         if changes_endpoints(old, new):
             self.feed.task_changed(task)
-        if old is not None and gets_traffic(old) and not gets_traffic(task):
+        had_traffic = old is not None and gets_traffic(old)
+        if had_traffic and (new is None or not gets_traffic(new)):
             self.broadcaster.end_hold()
         if _is_draining(new) and not _is_draining(old):
-            self._start_drain(task, had_traffic=old is not None and gets_traffic(old))
+            self._start_drain(task, had_traffic=had_traffic)
         elif new is not None and old is not None and old.desired_state < new.desired_state == task_states.REMOVE:
             self._end_drain_if_removed(new)
 
