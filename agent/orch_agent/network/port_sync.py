@@ -30,7 +30,7 @@ class PortSync:
         self._is_closed = False
 
     def close(self) -> list[str]:
-        """Gives no service any port from now on. Returns the IDs of those that must be sent again for that."""
+        """Closes all ports for good. Returns the IDs of the services to send again."""
         self._is_closed = True
         return list(self.sent.by_service)
 

@@ -65,7 +65,7 @@ class Export(Transfer):
         await self._streams.send(RelayOutput(transferred=result))
 
     async def _require_in_use(self, name: str, source: str) -> None:
-        """Only data in use succeeds an earlier archive. The advice to save a diverged copy always names one file."""
+        """Only a copy in use may replace an archive. The advice to save a diverged copy always names one file."""
         listed = await self._listed(name, source) or [calls.LocalVolume(name=name)]
         if actual_state(self._store, source, listed[0]) in OUT_OF_USE:
             why = (
