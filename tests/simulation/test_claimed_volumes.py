@@ -10,6 +10,7 @@ import pytest
 
 from orch_manager.api.volume_transfers import conversions, restores
 from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.standbys.snapshots import Origin, new_snapshot_id, unneeded
 from orch_manager.state.volume_copies import copy_on, record_created, record_found
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
@@ -96,6 +97,17 @@ async def test_a_claim_gets_no_standby(pools: Pools) -> None:
     await cluster.store.update(partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True), reason="test")
     await asyncio.sleep(10)
     assert pools.standby(CLAIMED).snapshot_id
+
+
+@with_pools
+async def test_a_claim_outdates_no_snapshot(pools: Pools) -> None:
+    """A snapshot on another node may be all that is left of the real data."""
+    await claim(pools.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+    snapshot_id = new_snapshot_id(Origin(1000, "node1"), "abcdefgh")
+    assert not unneeded(pools.cluster.store, CLAIMED, "node2", [snapshot_id])
+    confirm = partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True)
+    await pools.cluster.store.update(confirm, reason="test")
+    assert unneeded(pools.cluster.store, CLAIMED, "node2", [snapshot_id]) == [snapshot_id]
 
 
 @with_target

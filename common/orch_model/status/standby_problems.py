@@ -10,6 +10,7 @@ from typing import NamedTuple
 from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.copies import confirm_command, unconfirmed_reason
 from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeProtection
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
@@ -117,12 +118,11 @@ def _standby(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem
     failure = standby.failure
     source = snapshot.node_name(copy.node_id)
     if copy.is_unconfirmed and not standby.snapshot_id:
-        command = f"orch volume create --node {quote(source)} {quote(copy.volume)}"
         return replace(
             about,
             summary="has no standby",
-            cause=f"its copy was found on {source}, and no task has started with it since",
-            advice=f"If that is its data, confirm it: `{command}`.",
+            cause=unconfirmed_reason(copy.volume, source),
+            advice=f"If that is its data, confirm it: `{confirm_command(copy.volume, source)}`.",
         )
     if not standby.snapshot_id:
         cause = f"{source} is down" if copy.node_id in snapshot.down else "no other node has received a snapshot yet"

@@ -52,6 +52,16 @@ def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tu
     )
 
 
+def unconfirmed_reason(volume: str, node: str) -> str:
+    """Returns why a copy that only its node has reported is not used."""
+    return f"{volume} was found on {node}, and no task has started with it since"
+
+
+def confirm_command(volume: str, node: str) -> str:
+    """Returns the command that confirms such a copy."""
+    return shlex.join(["orch", "volume", "create", "--node", node, volume])
+
+
 def loss_advice(volume: str, *, has_standby: bool) -> str:
     """Returns how to end the loss of a volume."""
     failover = f"`orch volume failover {volume}` (from its standby), " if has_standby else ""

@@ -12,12 +12,12 @@ from typing import Final
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_name_visible, out_of_scope
 from orch_manager.backups import records
-from orch_manager.backups.groups import usable_copies
 from orch_manager.backups.operations import BackupOperations, warning_of
 from orch_manager.backups.runner import BackupRunner
 from orch_manager.backups.steps import BackupSteps
 from orch_manager.backups.target import TargetChanges
 from orch_manager.clock import Clock
+from orch_manager.state.volume_copies import has_current_copy
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
@@ -108,7 +108,7 @@ class BackupApi:
         volumes = list(selection.volumes)
         if not volumes:
             for name in await in_thread(self._store, partial(_visible_volumes, self._store)):
-                if usable_copies(self._store, name):
+                if has_current_copy(self._store, name):
                     volumes.append(name)
                 else:
                     yield RelayOutput(warning=f"volume {name} has no data to back up; see orch volume ls")

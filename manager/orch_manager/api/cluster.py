@@ -30,7 +30,7 @@ from orch_manager.state.btrfs_volumes import btrfs_copies, troubled_volumes
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
-from orch_manager.state.volume_copies import CURRENT, LOST, has_usable_copy, known_state
+from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, known_state
 from orch_manager.store.guards import routed_login
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
@@ -245,7 +245,7 @@ class ClusterApi:
         for copy in response.left_behind_volumes:
             copy.state = known_state(copy)
         volumes = sorted({copy.volume for copy in response.left_behind_volumes})
-        response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
+        response.volumes_without_usable_copy.extend(name for name in volumes if not has_current_copy(self._store, name))
         response.troubled_backups.extend(troubled_records(self._store, self._clock.unix_ms())[:_TROUBLED_BACKUPS])
         troubled = troubled_volumes(self._store, self._clock.unix_ms())
         visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))

@@ -30,7 +30,7 @@ from orch_manager.state.volume_copies import (
     OUT_OF_USE,
     copies_of,
     copy_on,
-    has_usable_copy,
+    has_current_copy,
     held_copies,
     kept_copies,
     known_state,
@@ -175,7 +175,7 @@ class VolumeCalls:
                     self._accept_missing(name, responses)
                     self._accept_leftover(name, responses)
                 removed = {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
-                had_data = has_usable_copy(self._store, name)
+                had_data = has_current_copy(self._store, name)
                 await self._record_removals(removed)
                 # To remove just a diverged copy by its node says nothing about the standby beside it.
                 if removed and not call.volume_remove.team and (had_data or not call.volume_remove.names_copy):
@@ -244,7 +244,7 @@ class VolumeCalls:
         copies = [copy_on(self._store, call.name, node.id) for node in nodes]
         call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
         is_diverged = any(copy is not None and known_state(copy) == DIVERGED for copy in copies)
-        if call.holds_data and is_diverged and has_usable_copy(self._store, call.name):
+        if call.holds_data and is_diverged and has_current_copy(self._store, call.name):
             raise FailedPrecondition(
                 f"cannot create volume {call.name}",
                 "the copy on that node has diverged, and another one is current",
@@ -273,7 +273,7 @@ class VolumeCalls:
             raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", advice)
         asks_for_protection = any(call.labels.get(label, OFF) != OFF for label in PROTECTING_LABELS)
         is_protected = asks_for_protection or is_volume_protected(self._store, name)
-        if states != {CURRENT} and is_protected and has_usable_copy(self._store, name):
+        if states != {CURRENT} and is_protected and has_current_copy(self._store, name):
             why = "a volume with a backup or a standby has one current copy, and that is on another node"
             raise FailedPrecondition(what, why, f"move it instead: orch volume move {name} NODE")
 

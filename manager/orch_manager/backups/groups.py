@@ -10,9 +10,18 @@ from orch_manager.control_loops.data_safety.copies import users_of_copies
 from orch_manager.state.backups import policy_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.pods import member_examples
-from orch_manager.state.volume_copies import CURRENT, copies_of, known_state, local_volumes, node_name
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    copies_of,
+    is_usable,
+    known_state,
+    local_volumes,
+    node_name,
+    usable_copies,
+)
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
+from orch_model.volumes.copies import confirm_command, unconfirmed_reason
 from orch_proto.backups_pb2 import BackupPolicy
 from orch_proto.objects_pb2 import Volume, VolumeCopy
 from orch_rpc.errors import FailedPrecondition
@@ -47,11 +56,6 @@ def are_current(reader: StoreReader, node_id: str, generations: Mapping[str, int
     return True
 
 
-def usable_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the current copies that their nodes do not refuse."""
-    return [copy for copy in copies_of(reader, volume) if known_state(copy) == CURRENT]
-
-
 def group_of(reader: StoreReader, what: str, volume: str) -> Group:
     """Returns a volume's group.
 
@@ -60,7 +64,7 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
         StepFailed: it has several current copies, or only its node's word for one.
     """
     policy = policy_of(reader, volume)
-    copies = usable_copies(reader, volume)
+    copies = [copy for copy in copies_of(reader, volume) if known_state(copy) == CURRENT]
     if not copies:
         raise FailedPrecondition(what, "no node has data in a volume with this name", "see orch volume ls")
     if policy is None:
@@ -70,14 +74,13 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
         nodes = ", ".join(sorted(node_name(reader, copy.node_id) for copy in copies))
         advice = f"keep one, and remove the others: orch volume rm --node NODE {volume}"
         raise StepFailed(what, f"it has separate copies on {nodes}", advice)
-    if copies[0].is_unconfirmed:
+    if not is_usable(copies[0]):
         node = node_name(reader, copies[0].node_id)
-        advice = f"if that is its data, confirm it: orch volume create --node {node} {volume}"
-        raise StepFailed(what, f"its copy was found on {node}, and no task has started with it since", advice)
+        advice = f"if that is its data, confirm it: {confirm_command(volume, node)}"
+        raise StepFailed(what, unconfirmed_reason(volume, node), advice)
 
     def candidates(name: str) -> list[VolumeCopy]:
-        found = [] if policy_of(reader, name) is None else usable_copies(reader, name)
-        return [] if any(copy.is_unconfirmed for copy in found) else found
+        return [] if policy_of(reader, name) is None else usable_copies(reader, name)
 
     members = mounted_together(reader, copies[0], candidates)
     policies = [each for copy in members if (each := policy_of(reader, copy.volume)) is not None]

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from orch_manager.backups import schedule
-from orch_manager.backups.groups import usable_copies
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import policy_of, settings_of
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, forget
+from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, forget, has_current_copy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -97,7 +96,7 @@ def policy_in_force(reader: StoreReader, record: BackupRecord) -> BackupPolicy |
     if settings_of(reader) is None or cluster_of(reader).backups_paused_since_unix_ms:
         return None
     if volume := volume_of(record.id):
-        return policy_of(reader, volume) if usable_copies(reader, volume) else None
+        return policy_of(reader, volume) if has_current_copy(reader, volume) else None
     # An image never changes, so its backup does not age. Only a failure is tried again.
     if record.id == IMAGES and not record.HasField("failure"):
         return None

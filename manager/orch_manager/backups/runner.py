@@ -10,13 +10,13 @@ from functools import partial
 from typing import Any, Final
 
 from orch_manager.backups import records, schedule
-from orch_manager.backups.groups import usable_copies
 from orch_manager.backups.operations import BackupOperations
 from orch_manager.backups.steps import StepFailed, report_nothing
 from orch_manager.clock import Clock
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.state.backups import settings_of
 from orch_manager.state.task_states import node_is_up
+from orch_manager.state.volume_copies import usable_copies
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import Kind
 from orch_manager.store.store import Store

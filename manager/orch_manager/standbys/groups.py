@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from orch_manager.backups.groups import are_current, mounted_together, usable_copies
+from orch_manager.backups.groups import are_current, mounted_together
 from orch_manager.state.protection import policies_of
-from orch_manager.state.volume_copies import copy_on, lost_copies, node_name
+from orch_manager.state.volume_copies import copy_on, lost_copies, node_name, usable_copies
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

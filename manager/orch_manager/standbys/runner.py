@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from orch_manager.backups.groups import usable_copies
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
@@ -26,7 +25,7 @@ from orch_manager.standbys.schedule import Attempts
 from orch_manager.standbys.sending import send_snapshot
 from orch_manager.standbys.superseded import remove_superseded
 from orch_manager.state.task_states import unschedulable_reason
-from orch_manager.state.volume_copies import CURRENT, copy_on, node_name, volume_sources
+from orch_manager.state.volume_copies import CURRENT, copy_on, node_name, usable_copies, volume_sources
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from orch_manager.backups.groups import usable_copies
 from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.task_states import node_is_up, unschedulable_reason
-from orch_manager.state.volume_copies import node_name
+from orch_manager.state.volume_copies import node_name, usable_copies
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
@@ -61,8 +60,6 @@ def due_ms(reader: StoreReader, copy: VolumeCopy, now_ms: int, lead_ms: int) -> 
     period_ms = policies_of(reader, copy.volume).standby_ms
     if not period_ms or not copy.is_subvolume or not is_available(reader, copy):
         return None
-    if copy.is_unconfirmed:
-        return None  # a node's word alone must not fill another's pool, or supply the data for a failover
     standby = copy.standby
     if not has_standby(reader, copy) or standby.HasField("failure"):
         return now_ms

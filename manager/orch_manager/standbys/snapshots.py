@@ -6,10 +6,9 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from orch_manager.backups.groups import usable_copies
 from orch_manager.state.protection import policies_of
 from orch_manager.state.task_states import node_is_up
-from orch_manager.state.volume_copies import REPLACED, copies_of, copy_on
+from orch_manager.state.volume_copies import REPLACED, copies_of, copy_on, usable_copies
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_proto.objects_pb2 import Node, VolumeCopy
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
-from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, known_state
+from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, is_usable, known_state
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.status.standby_problems import lacks_protection
 from orch_model.volumes.policies import slot_patterns
@@ -26,11 +26,9 @@ def btrfs_copies(reader: StoreReader) -> list[VolumeCopy]:
 
 
 def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a current copy is a subvolume and should be a plain directory, or the reverse."""
-    if known_state(copy) != CURRENT or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
+    """Returns whether a usable copy is a subvolume and should be a plain directory, or the reverse."""
+    if not is_usable(copy) or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
         return False
-    if copy.is_unconfirmed:
-        return False  # a conversion would confirm it, and its node can report either form
     if copy.is_subvolume and cluster_of(reader).backups_paused_since_unix_ms:
         return False  # a restored state may be older than the key
     # The volume of a removed stack has no record. It keeps its form, which the next deploy probably wants again.

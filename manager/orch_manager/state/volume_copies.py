@@ -3,6 +3,9 @@
 A local volume is a directory on one node. A task that starts elsewhere gets an empty one, and after a move or an import
 several nodes have different data under one name. The record tells which copy is current, and which must not be deleted.
 
+A compromised node can list any name, so a copy that is on record only for that reason is unconfirmed. It keeps the
+volume's tasks from starting empty elsewhere, but it is not `is_usable` until a task starts or a person names the node.
+
 Every change is a function of a transaction, so a copy changes in the same write as the event that causes it.
 docs/reference/volumes.md has the rules.
 """
@@ -140,9 +143,19 @@ def _has_only_global_users(reader: StoreReader, volume: str) -> bool:
     return bool(users or slots) and all(map(is_global, users)) and slots <= {0}
 
 
-def has_usable_copy(reader: StoreReader, volume: str) -> bool:
-    """Returns whether a volume has a current copy that its node does not refuse."""
+def has_current_copy(reader: StoreReader, volume: str) -> bool:
+    """Returns whether a volume has a current copy that its node does not refuse. It may be unconfirmed."""
     return any(known_state(copy) == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
+
+
+def is_usable(copy: VolumeCopy) -> bool:
+    """Returns whether backups, standbys and conversions may take a copy for its volume's data."""
+    return known_state(copy) == CURRENT and not copy.is_unconfirmed
+
+
+def usable_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
+    """Returns the copies of a volume for which `is_usable` holds."""
+    return list(filter(is_usable, copies_of(reader, volume)))
 
 
 def kept_copies(
@@ -286,7 +299,7 @@ def record_created(
         copy.is_subvolume = is_subvolume
     if holds_data:
         copy.is_unconfirmed = False
-    has_successor = state in REPLACED and has_usable_copy(transaction, volume)
+    has_successor = state in REPLACED and has_current_copy(transaction, volume)
     if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
             copy.generation = max(copy.generation + 1, copy.superseded_below)

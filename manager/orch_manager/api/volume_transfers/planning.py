@@ -33,7 +33,7 @@ from orch_model.services.releases import serving_specs
 from orch_model.services.revisions import waits_for_data
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
-from orch_model.volumes.copies import keep_refusal, must_keep, name_before_restore
+from orch_model.volumes.copies import keep_refusal, must_keep, name_before_restore, unconfirmed_reason
 from orch_model.volumes.drivers import file_system_of
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
@@ -391,7 +391,7 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
     copies = list(filter(None, (copy_on(reader, volume, plan.target) for volume in plan.volumes)))
     if not copies or any(copy.is_unconfirmed for copy in copies):
-        why = f"its copy was found on {node_name(reader, plan.target)}, and no task has started with it since"
+        why = unconfirmed_reason(", ".join(plan.volumes), node_name(reader, plan.target))
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
 
 
@@ -412,7 +412,7 @@ def check_chosen_target(reader: StoreReader, plan: Plan, original: str) -> None:
                 why = f"{node_name(reader, plan.target)} would get the data of {service}, which may not run there"
                 raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
         elif _gains_by_move(reader, volume, plan.source):
-            why = f"{volume} was found on {node_name(reader, plan.source)}, and no task has started with it since"
+            why = unconfirmed_reason(volume, node_name(reader, plan.source))
             raise FailedPrecondition(plan.what, why, f"if that is its data, run: orch volume move {volume} NODE")
 
 
