@@ -130,7 +130,8 @@ def test_orders_gather_while_the_control_loops_have_a_backlog() -> None:
     run(scenario())
 
 
-def test_a_backlog_does_not_hold_back_the_news_of_a_dead_task() -> None:
+@pytest.mark.parametrize("fate", ["failed", "deleted"])
+def test_a_backlog_does_not_hold_back_the_news_of_a_dead_task(fate: str) -> None:
     """Nodes would keep sending it requests."""
 
     async def scenario() -> None:
@@ -139,7 +140,10 @@ def test_a_backlog_does_not_hold_back_the_news_of_a_dead_task() -> None:
             broadcaster.note_backlog(has_backlog=True)
             await rig.create(*(task(WEB, 100 + number, node_id_of(number)) for number in range(2, 22)))
             dead = task(WEB, 2, "").id
-            await rig.edit(Task, dead, lambda item: setattr(item.status, "state", task_states.FAILED))
+            if fate == "failed":
+                await rig.edit(Task, dead, lambda item: setattr(item.status, "state", task_states.FAILED))
+            else:
+                await rig.store.update(lambda transaction: transaction.delete(Task, dead), reason="test")
             await asyncio.sleep(0)
             broadcaster.note_backlog(has_backlog=True)
             await asyncio.sleep(0.5)

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from orch_agent.ingress.process import is_port_free
+from orch_model.ingress.listing import routes_digest
+from orch_proto.node_pb2 import RoutesServedCall
 from polling import until
 from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, installed, read_head, route, with_rig
 
@@ -55,9 +57,12 @@ async def test_the_first_clients_wait_for_the_routes(rig: Rig) -> None:
 @pytest.mark.long
 @with_rig(start_ms=3000)
 async def test_a_failed_first_reload_starts_afresh(rig: Rig) -> None:
-    """The first process takes no clients, so it must not stay."""
+    """The first process takes no clients, so it must not stay, and no deploy may hear that it serves."""
+    question = RoutesServedCall(digest=routes_digest([], lambda _host: 0, []))
+    answers = []
 
     def damage_once() -> None:
+        answers.append(rig.ingress.serves(question))
         del rig.haproxy.write_config
         rig.haproxy.files.write("backends/b0.cfg", "global\n  damaged\n")
 
@@ -65,6 +70,8 @@ async def test_a_failed_first_reload_starts_afresh(rig: Rig) -> None:
     await rig.assign("web", SHOP, tasks=["web"])
     await until(lambda: rig.ingress.is_serving)
     assert (await rig.ask("shop.test/")).status == 200
+    assert answers == [False]
+    assert rig.ingress.serves(question)
 
 
 @with_rig()
