@@ -22,7 +22,10 @@ from orch_gateway.docker.buildx.channel import CallFailed, Channel
 from orch_gateway.docker.buildx.session import BuildxSession
 from orch_proto.buildkit_pb2 import BytesMessage
 
-DATA, HEADERS, SETTINGS, CONTINUATION = 0, 1, 4, 9
+DATA, HEADERS, SETTINGS, PUSH_PROMISE, CONTINUATION = 0, 1, 4, 5, 9
+END_HEADERS = 4
+#: Stream 2, with the headers of "GET http://x/".
+PROMISE = b"\0\0\0\x02\x82\x86\x84\x01\x01x"
 Peer = Callable[[tunnels.Tunnel], Coroutine[Any, Any, None]]
 
 
@@ -133,8 +136,8 @@ async def hang_up(tunnel: tunnels.Tunnel) -> None:
     await tunnel.read()
 
 
-def frame(kind: int, payload: bytes = b"", stream_id: int = 0) -> bytes:
-    return len(payload).to_bytes(3) + struct.pack(">BBI", kind, 0, stream_id) + payload
+def frame(kind: int, payload: bytes = b"", stream_id: int = 0, flags: int = 0) -> bytes:
+    return len(payload).to_bytes(3) + struct.pack(">BBI", kind, flags, stream_id) + payload
 
 
 def sending(data: bytes) -> Peer:
@@ -160,6 +163,7 @@ def sending(data: bytes) -> Peer:
         (sending(frame(SETTINGS) + b"\xff\xff\xff" + bytes(6)), "disconnected"),  # the start of a frame of 16 MiB
         (sending(frame(SETTINGS, struct.pack(">HI", 1, 0)) * 200), "disconnected"),
         (sending(frame(SETTINGS) + frame(HEADERS, b" ", 1) + frame(CONTINUATION, b" ", 1) * 4), "disconnected"),
+        (sending(frame(SETTINGS) + frame(PUSH_PROMISE, PROMISE, 1, END_HEADERS)), "disconnected"),
     ],
 )
 def test_a_violation_fails_the_calls(peer: Peer, why: str) -> None:

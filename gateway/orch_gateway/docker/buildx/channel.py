@@ -39,6 +39,8 @@ _TURN_BYTES: Final = 32 * 1024
 _FRAME_HEADER_BYTES: Final = 9
 _FRAME_BYTES_MAX: Final = 16 * 1024
 _SETTINGS: Final = 4
+#: h2 keeps a stream for each, for as long as the client does not acknowledge the setting that forbids them.
+_PUSH_PROMISE: Final = 5
 _CONTINUATION: Final = 9
 #: For the whole connection. Go's gRPC sends new settings whenever it raises its window, which it does a few times.
 _SETTINGS_BYTES_MAX: Final = 2048
@@ -91,7 +93,7 @@ class _FrameLimits:
             self._settings_bytes += _FRAME_HEADER_BYTES + size_bytes
         self._continuations = self._continuations + 1 if kind == _CONTINUATION else 0
         is_repeated = self._settings_bytes > _SETTINGS_BYTES_MAX or self._continuations > _CONTINUATIONS_MAX
-        if size_bytes > _FRAME_BYTES_MAX or is_repeated:
+        if size_bytes > _FRAME_BYTES_MAX or is_repeated or kind == _PUSH_PROMISE:
             raise ProtocolError
 
 
