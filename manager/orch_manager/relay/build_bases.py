@@ -59,7 +59,7 @@ async def local_base(calls: NodeCallClient, nodes: Iterable[Node], name: str) ->
     """Returns the ID of the image that got a name last on a trusted node, or "" if it is missing or in a registry."""
     if "@" in name:  # Not even a trusted node may say what a digest means.
         return ""
-    trusted = [node for node in nodes if is_trusted(node, name)]
+    trusted = [node for node in nodes if is_trusted(calls.teams, node, name)]
     responses = await calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))
     claimed = (response.result.image_inspect.image for response in responses)
     images = (image for image in claimed if _IMAGE_ID.fullmatch(image.id))

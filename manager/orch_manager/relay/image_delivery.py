@@ -120,7 +120,7 @@ class ImageDelivery:
     async def _tag_time(self, request: FetchImageRequest) -> int:
         """Returns when the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
         query = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
-        trusted = [node for node in self._calls.ready_nodes() if is_trusted(node, request.reference)]
+        trusted = [node for node in self._calls.ready_nodes() if is_trusted(self._calls.teams, node, request.reference)]
         responses = await self._calls.call_all(trusted, query)
         images = [response.result.image_inspect.image for response in responses]
         tagged = [image for image in images if image.id == request.image_id]

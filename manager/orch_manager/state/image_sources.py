@@ -13,7 +13,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access.image_scope import ImageScope, repository_of
-from orch_model.access.teams import stated_name
+from orch_model.access.teams import TeamsByName, stated_name
 from orch_proto.node_pb2 import ImageSummary, RelayCall
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
@@ -47,14 +47,18 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
         await store.update(write, reason="record image source")
 
 
-def is_trusted(node: Node, reference: str) -> bool:
+def is_trusted(teams: TeamsByName, node: Node, reference: str) -> bool:
     """Returns whether a node may say which image has a name."""
-    return node.role == NodeRole.NODE_ROLE_MANAGER or any(_covers(entry, reference) for entry in node.image_sources)
+    if node.role == NodeRole.NODE_ROLE_MANAGER:
+        return True
+    return any(_covers(teams, entry, reference) for entry in node.image_sources)
 
 
-def _covers(entry: str, reference: str) -> bool:
+def _covers(teams: TeamsByName, entry: str, reference: str) -> bool:
     if entry.endswith(_ANY):
-        return ImageScope(stated_name(entry.removesuffix(_ANY))).refusal(reference) is None
+        team = stated_name(entry.removesuffix(_ANY))
+        reserved = tuple(teams[team].reserved_images) if team in teams else ()
+        return ImageScope(team, reserved).refusal(reference) is None
     return entry == repository_of(reference)
 
 
@@ -68,9 +72,9 @@ def sources_first(nodes: Iterable[Node]) -> list[Node]:
     return sorted(nodes, key=may_be_source, reverse=True)
 
 
-def mark_unconfirmed(node: Node, reference: str, image: ImageSummary) -> None:
+def mark_unconfirmed(teams: TeamsByName, node: Node, reference: str, image: ImageSummary) -> None:
     """Marks a node's response as unconfirmed and clears its tag time, unless the node is trusted for that name."""
     image.node_hostname = node.description.hostname
-    image.unconfirmed = not is_trusted(node, reference)
+    image.unconfirmed = not is_trusted(teams, node, reference)
     if image.unconfirmed:
         image.tagged_at_unix_ms = 0

@@ -14,7 +14,7 @@ from orch_proto.control_pb2 import NodeResponse
 from orch_proto.dispatcher_pb2 import BuildBaseRequest, BuildBaseResponse
 from orch_proto.node_pb2 import ImageBuildCall, ImageSummary, RelayCall
 from orch_proto.objects_pb2 import Node
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, Team
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import PermissionDenied, Unavailable
@@ -36,7 +36,7 @@ def supply(
     state = State()
     for node in NODES:
         state.put(node)
-    calls = mock.AsyncMock()
+    calls = mock.AsyncMock(teams={"shop": Team(name="shop", reserved_images=["shop_vpn", "shop-db_*"])})
     calls.nodes_to_call.return_value = NODES
     calls.call_all.side_effect = lambda nodes, _: [
         NodeResponse(result={"image_inspect": {"image": images.get(node.id)}}) for node in nodes
@@ -57,6 +57,12 @@ def test_only_trusted_nodes_name_a_base() -> None:
     assert supply({"boss": OLD, "hand": NEW}, "shop_base:1").image_id == NEW.id
     assert supply({"boss": OLD, "hand": NEW}, "base:1").image_id == OLD.id
     assert not supply({"hand": NEW, "idle": NEW}, "base:1").image_id
+
+
+@pytest.mark.parametrize("name", ["shop_vpn:1", "docker.io/library/shop_vpn", "shop-db_main:1"])
+def test_a_teams_worker_is_not_trusted_for_reserved_names(name: str) -> None:
+    """A member cannot give a worker a say in the images that stay with the administrators."""
+    assert supply({"boss": OLD, "hand": NEW}, name).image_id == OLD.id
 
 
 def test_registries_supply_their_own_images() -> None:

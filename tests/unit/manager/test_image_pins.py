@@ -21,7 +21,7 @@ from orch_model.images.platforms import ImagePlatform
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, Team
 from orch_rpc.errors import FailedPrecondition
 from unit.images.archives import oci_layout
 
@@ -36,6 +36,7 @@ class Nodes:
         self._images = images
         self.inspected: list[str] = []
         self.down: list[Node] = []
+        self.teams: dict[str, Team] = {}
 
     def ready_nodes(self) -> list[Node]:
         roles = [NODE_ROLE_WORKER if each.unconfirmed else NODE_ROLE_MANAGER for each in self._images]
@@ -118,7 +119,7 @@ def test_worker_cannot_claim_a_name() -> None:
 
     def claim(*sources: str) -> ImageSummary:
         claimed = ImageSummary(id="sha256:claimed", tagged_at_unix_ms=1 << 60, created_at_unix_ms=1 << 60)
-        mark_unconfirmed(Node(image_sources=sources), "r.example/web:1", claimed)
+        mark_unconfirmed({}, Node(image_sources=sources), "r.example/web:1", claimed)
         return claimed
 
     assert found(claim("r*", "other"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:a")}

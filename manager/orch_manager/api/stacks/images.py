@@ -156,7 +156,7 @@ async def resolve_images(
                 raise failures[reference]
             _pin_latest(facts, reference, found[reference], may_pull=policies[reference] != "never")
     built = [key for key in desired if found[key] and "@" not in facts.pins[key].digest and not _known_id(key, {})]
-    facts.warnings += _skipped_sources(calls.down_nodes(), built)
+    facts.warnings += _skipped_sources(calls, built)
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
@@ -184,10 +184,12 @@ def _pin_responses(
     return failures
 
 
-def _skipped_sources(down: Iterable[Node], references: Sequence[str]) -> list[str]:
+def _skipped_sources(calls: NodeCallClient, references: Sequence[str]) -> list[str]:
     """Returns a warning if a node that is down may have a newer image under one of the names."""
-    sources = (node for node in down if may_be_source(node))
-    hosts = sorted(node.description.hostname for node in sources if any(is_trusted(node, key) for key in references))
+    sources = (node for node in calls.down_nodes() if may_be_source(node))
+    hosts = sorted(
+        node.description.hostname for node in sources if any(is_trusted(calls.teams, node, key) for key in references)
+    )
     if not hosts:
         return []
     return [
@@ -350,7 +352,7 @@ async def _search(
 
     def to_ask(nodes: list[Node], reference: str) -> list[Node]:
         name = unambiguous(reference)
-        return [node for node in nodes if is_trusted(node, name) == trusted]
+        return [node for node in nodes if is_trusted(calls.teams, node, name) == trusted]
 
     async def find(nodes: list[Node], reference: str) -> list[ImageSummary]:
         return await _find(calls, to_ask(nodes, reference), reference)

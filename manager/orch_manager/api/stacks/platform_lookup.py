@@ -82,7 +82,7 @@ class PlatformLookup:
 
     async def _ask_nodes(self, image: str, digest: str) -> Platforms:
         """Asks only the trusted nodes. Another could claim that the image runs on no platform but its own."""
-        trusted = [node for node in self._calls.ready_nodes() if is_trusted(node, image)]
+        trusted = [node for node in self._calls.ready_nodes() if is_trusted(self._calls.teams, node, image)]
         call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
         with suppress(TimeoutError):
             async with asyncio.timeout(_WAIT_S):
