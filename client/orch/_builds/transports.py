@@ -18,6 +18,7 @@ from orch._connection.connection import Connection
 from orch._connection.contexts import Context
 from orch._connection.targets import find_target
 from orch._node_stream import node_stream
+from orch._teams import Teams
 from orch_model.builds.session import PART_BYTES, SOCKET_NAME
 from orch_model.builds.spec import BuildResult
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall
@@ -97,10 +98,9 @@ async def run_through_manager(
     registries = used_registries(request, bases)
     call = ImageBuildCall(name=name, registries=registries, pushes=pushes, caches=request.get("cache_to", ()))
     call.bases.extend(bases[:_BASES_MAX])
-    logins = None
+    logins = registries if source.has_credentials and await _may_be_untrusted(connection, node) else None
     if isinstance(node, Node):
         call.is_automatic = True
-        logins = None if node.role == NODE_ROLE_MANAGER else registries
         node = node.id
     async with node_stream(connection, RelayCall(image_build=call), f"build the image {name}".rstrip(), node) as stream:
         has_begun = has_ended = False
@@ -139,3 +139,14 @@ async def run_through_manager(
             raise
         await await_outcome()
         return result
+
+
+async def _may_be_untrusted(connection: Connection, node: str | Node) -> bool:
+    """Returns whether a run may go to a worker that the user has not named."""
+    if isinstance(node, str) and node:
+        return False
+    if isinstance(node, Node) and node.role != NODE_ROLE_MANAGER:
+        return True
+    # The manager moves a build to a node that meets the team's constraints, and does not say to which.
+    team = await connection.team()
+    return bool(team and (await Teams(connection).get(team)).team.constraints)
