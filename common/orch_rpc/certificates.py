@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 from orch_model.access.certificate_roles import TEAM_URI
 from orch_model.access.certificate_roles import CertificateRole as CertificateRole  # noqa: PLC0414 -- re-exported
@@ -121,17 +121,26 @@ def _public_bytes(key: object) -> bytes:
     return key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
+def _has_supported_key(item: x509.Certificate | x509.CertificateSigningRequest) -> bool:
+    """Checks the kind first, because loading a hostile Diffie-Hellman key stops all threads for minutes."""
+    kind = item.public_key_algorithm_oid  # type: ignore[union-attr]  # the stubs lack it for requests
+    if kind != PublicKeyAlgorithmOID.EC_PUBLIC_KEY:
+        return False
+    key = item.public_key()
+    return isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _CURVE)
+
+
 def _load_request(request_pem: bytes) -> x509.CertificateSigningRequest:
     what = "cannot issue a certificate"
     if len(request_pem) > _MAX_PEM_BYTES:
         raise InvalidArgument(what, f"the request has more than {_MAX_PEM_BYTES} bytes")
     try:
         request = x509.load_pem_x509_csr(request_pem)
-        signed = request.is_signature_valid
+        is_supported = _has_supported_key(request)
+        signed = is_supported and request.is_signature_valid
     except _MALFORMED as error:
         raise InvalidArgument(what, "the request is not a certificate signing request in PEM format") from error
-    key = request.public_key()
-    if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, _CURVE):
+    if not is_supported:
         raise InvalidArgument(what, "the request's key is not an EC P-256 key", "let orch generate the key")
     if not signed:
         raise InvalidArgument(what, "the request is not signed by its own key")
@@ -370,10 +379,10 @@ def parse_all(bundle_pem: bytes) -> list[x509.Certificate]:
         raise InvalidArgument(what, f"the text has more than {_MAX_PEM_BYTES} bytes")
     try:
         found = x509.load_pem_x509_certificates(bundle_pem)
-        keys = [certificate.public_key() for certificate in found]
+        is_supported = all(map(_has_supported_key, found))
     except _MALFORMED as error:
         raise InvalidArgument(what, "the text contains no certificate in PEM format") from error
-    if not all(isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _CURVE) for key in keys):
+    if not is_supported:
         raise InvalidArgument(what, "its key is not an EC P-256 key")
     return found
 

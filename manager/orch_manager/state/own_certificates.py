@@ -2,17 +2,39 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import base64
+import re
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_der_private_key
+from cryptography.x509.oid import PublicKeyAlgorithmOID
 
 from orch_model.ingress.syntax import serves
 from orch_proto import defaults
 
 _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
+#: A key's kind is checked first. Loading a hostile DSA or Diffie-Hellman key stops all threads, for up to days.
+_CHAIN_KEYS: Final = (
+    PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
+    PublicKeyAlgorithmOID.RSASSA_PSS,
+    PublicKeyAlgorithmOID.EC_PUBLIC_KEY,
+    PublicKeyAlgorithmOID.ED25519,
+    PublicKeyAlgorithmOID.ED448,
+)
+_KEY_BLOCK: Final = re.compile(rb"-----BEGIN (?:RSA |EC )?PRIVATE KEY-----([A-Za-z0-9+/=\s]+)-----END")
+_SEQUENCE: Final = rb"\x30(?:[\x00-\x7f]|\x81.|\x82..)"
+#: The library cannot tell the kind of a private key without loading it, but its first bytes do.
+_KEY_STARTS: Final = (
+    rb"\x02\x01\x00\x02",  # PKCS #1
+    rb"\x02\x01\x01\x04",  # SEC 1
+    rb"\x02\x01\x00" + _SEQUENCE + rb"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01",  # PKCS #8 with RSA
+    rb"\x02\x01\x00" + _SEQUENCE + rb"\x06\x07\x2a\x86\x48\xce\x3d\x02\x01",  # PKCS #8 with EC
+)
 
 
 class OwnCertificate(NamedTuple):
@@ -31,15 +53,14 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
     """
     try:
         chain = x509.load_pem_x509_certificates(data)
-        public_keys: list[object] = [item.public_key() for item in chain]
-        is_weak = any(map(_is_weak, chain))
+        supported = [item for item in chain if item.public_key_algorithm_oid in _CHAIN_KEYS]
+        public_keys: list[object] = [item.public_key() for item in supported]
+        is_weak = any(map(_is_weak, supported))
     except _UNREADABLE:
         raise ValueError("has no certificate in PEM format") from None
-    try:
-        # Validating a hostile RSA key can take minutes.
-        key = load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
-    except _UNREADABLE:
-        raise ValueError("has no private key in PEM format without a passphrase") from None
+    if supported != chain:
+        raise ValueError("has a certificate with an unsupported kind of key")
+    key = _read_key(data)
     is_rsa = isinstance(key, rsa.RSAPrivateKey) and 2048 <= key.key_size <= 4096
     is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey) and key.curve.name in ("secp256r1", "secp384r1", "secp521r1")
     if not is_rsa and not is_ecdsa:
@@ -58,6 +79,20 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
     if len(pem) > defaults.OWN_CERTIFICATE_BYTES:
         raise ValueError(f"has a chain and key of more than {defaults.OWN_CERTIFICATE_BYTES} bytes")
     return OwnCertificate(pem, leaf)
+
+
+def _read_key(data: bytes) -> PrivateKeyTypes:
+    der = b""
+    if block := _KEY_BLOCK.search(data):
+        with suppress(ValueError):
+            der = base64.b64decode(block[1])
+    if der and not any(re.match(_SEQUENCE + start, der, re.DOTALL) for start in _KEY_STARTS):
+        raise ValueError("has a key that is neither RSA nor ECDSA")
+    try:
+        # Validating a hostile RSA key can take minutes.
+        return load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
+    except _UNREADABLE:
+        raise ValueError("has no private key in PEM format without a passphrase") from None
 
 
 def _is_weak(certificate: x509.Certificate) -> bool:

@@ -20,6 +20,7 @@ from orch_rpc.certificates import CertificateRole, Subject
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 from orch_rpc.identity import Identity, IdentitySource, IdentityStore
 from unit.trust.servers import DAY_MS, TestCluster, now_unix_ms, store_with
+from unit.trust.slow_keys import SLOW_CERTIFICATE, SLOW_REQUEST
 
 
 def test_a_certificate_identifies_its_holder() -> None:
@@ -235,3 +236,12 @@ def test_a_damaged_identity_is_reported(tmp_path: Path) -> None:
         store.load()
     assert source.current() is before
     assert len(errors) == 1
+
+
+def test_other_kinds_of_keys_are_refused_before_they_are_loaded() -> None:
+    """Loading one would let a worker stop the leader. It would then count as malformed."""
+    request = certificates.new_request(certificates.new_key())
+    with pytest.raises(InvalidArgument, match="the request's key is not an EC P-256 key"):
+        certificates.request_matches_certificate(SLOW_REQUEST, b"")
+    with pytest.raises(InvalidArgument, match="its key is not an EC P-256 key"):
+        certificates.request_matches_certificate(request, SLOW_CERTIFICATE)
