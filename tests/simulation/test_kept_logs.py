@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import time
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 
@@ -21,7 +23,9 @@ from orch_agent.logs.log_lookup import find_logs
 from orch_agent.logs.log_retention import Retention
 from orch_agent.logs.log_store import LogStore
 from orch_agent.session.log_streams import LogStreams
+from orch_manager.api.log_notices import Summaries
 from orch_manager.api.streams import StreamApi
+from orch_manager.relay.log_merge import LineMerger
 from orch_manager.state.owners import all_teams
 from orch_manager.teams.calls import remove_team, set_team
 from orch_model.labels import NAMESPACE_LABEL
@@ -290,3 +294,29 @@ async def test_a_node_cannot_print_a_line_without_its_name(world: World) -> None
     forged.lines.add(stream="orch", task_id="t", line=b"remove node0", skipped=2)
     world.second = [forged]
     assert await world.read("shop_web") == ["node node1: remove node0"] * 2
+
+
+@in_world
+async def test_a_line_that_waits_holds_little_more_than_its_text(world: World) -> None:
+    """Thousands wait in the leader. None has a long name or unknown fields, or keeps its batch in memory."""
+    forged = LogLines(summary=calls.LogSummary(matched=[0]))
+    forged.lines.add(stream="stdout", task_id="t", service_name="x" * 10_000)
+    padded = forged.lines.add(stream="stdout", task_id="t")
+    padded.MergeFromString(calls.LogsOptions(grep="x" * 10_000).SerializeToString())
+    world.second = [forged]
+    with patch.object(LineMerger, "add", autospec=True, side_effect=LineMerger.add) as add:
+        await world.lines("shop_web")
+    (held,) = (line for call in add.call_args_list for line in call.args[2])
+    assert held.ByteSize() < 100
+    assert held is not padded
+
+
+def test_reports_of_expiry_do_not_pile_up() -> None:
+    """They wait for the summaries of all nodes, and their sender can withhold its own."""
+    summaries = Summaries(cast("Any", None), calls.LogsOptions(), ["liar"], 0)
+    tracemalloc.start()
+    for number in range(10_000):
+        summaries.add_expiry(f"{number:060}", 1)
+    held_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert held_bytes < 200_000

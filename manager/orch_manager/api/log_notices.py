@@ -18,7 +18,7 @@ from orch_rpc.errors import NotFound
 from orch_support.text import first_few
 
 #: What a node may give as the name of a service. Anything else could imitate the prefix of another node's line.
-PLAIN_NAME: Final = re.compile(r"[\w.-]*", re.ASCII)
+PLAIN_NAME: Final = re.compile(rf"[\w.-]{{0,{defaults.CONTAINER_NAME_LENGTH}}}", re.ASCII)
 
 
 def node_notice(kind: LogNotice.ValueType, node: Node, problem: str) -> LogLine:
@@ -66,6 +66,8 @@ class Summaries:
         is_news = until_ms > max(self._options.since_unix_ms, self._expired_ms[service_name])
         if is_news and PLAIN_NAME.fullmatch(service_name):
             self._expired_ms[service_name] = until_ms
+        if len(self._expired_ms) > 2 * defaults.LOG_EXPIRY_NOTICES:  # a node can invent names without end
+            self._expired_ms = Counter(dict(self._expired_ms.most_common(defaults.LOG_EXPIRY_NOTICES)))
 
     def take(self) -> list[LogLine]:
         """Returns the notices of expired lines, once all nodes have answered.

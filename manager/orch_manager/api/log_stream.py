@@ -248,7 +248,11 @@ class LogStream:
             if not line.service_name and (task := self._store.get(Task, line.task_id)):
                 line.service_name = task.service_name
                 line.slot = task.slot
-            yield line
+            # A part of a message keeps all of it in memory, and the limits count only the text.
+            line.DiscardUnknownFields()
+            detached = LogLine()
+            detached.CopyFrom(line)
+            yield detached
 
     def _may_be_earlier_task(self, source: _Source, task_id: str) -> bool:
         has_room = len(source.task_ids) < defaults.LOG_BUDGET_INODES
