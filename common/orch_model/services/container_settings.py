@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import math
 import posixpath
 import re
 from collections.abc import Iterator
@@ -71,6 +72,8 @@ LOG_DRIVERS: Final = ("json-file", "local", "journald", "none")
 SUPPORTED_LOG_OPTIONS: Final = "only max-size and max-file are supported, and tag for journald"
 #: The values of a log option that select the default.
 UNSET_LOG_OPTION: Final = ("", "-1")
+#: A log may have this many files of any size.
+_FEW_LOG_FILES: Final = 10
 #: The signals of Linux, from number 1 (signal(7)). The `signal` module has the client's, which may run macOS.
 _STANDARD_SIGNALS: Final = (
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
@@ -104,7 +107,7 @@ def is_supported_log_option(driver: str, option: str) -> bool:
 def log_limits(driver: LogDriver, automatic_files: int = defaults.LOG_MAX_FILES) -> tuple[int, int] | None:
     """Returns the size of a log file in bytes and the number of files, or None if the task keeps no log.
 
-    Both are lowered to fit the limits of a node. `automatic_files` applies if neither is set.
+    Both are changed to fit the limits of a node. `automatic_files` applies if neither is set.
 
     Raises:
         ValueError: the driver or an option is not valid.
@@ -129,7 +132,10 @@ def log_limits(driver: LogDriver, automatic_files: int = defaults.LOG_MAX_FILES)
         if not is_decimal(count) or not int(count):
             raise ValueError(f"log option max-file {count!r} is not valid: use a number such as 3")
         files = min(int(count), defaults.LOG_FILES_LIMIT)
-    return min(size_bytes, defaults.LOG_TOTAL_BYTES // files), files
+    total_bytes = min(size_bytes * files, defaults.LOG_TOTAL_BYTES)
+    # Each rotation renames every file while the node's other tasks wait. This allows one rename for each KiB.
+    files = min(files, max(_FEW_LOG_FILES, math.isqrt(total_bytes // 1024)))
+    return total_bytes // files, files
 
 
 def tmpfs_option(option: str) -> str:

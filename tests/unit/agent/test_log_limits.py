@@ -24,3 +24,13 @@ def test_log_options_are_written_as_in_stack_files() -> None:
     options = log_options(task, Path("log"))
     assert options is not None
     assert (options.max_bytes, options.max_files) == (3 << 19, defaults.LOG_MAX_FILES)
+
+
+def test_many_small_files_become_fewer_and_larger() -> None:
+    """Each rotation renames them all. One pipe full of empty lines would hold up all tasks for a million renames."""
+    task = Task()
+    for size, count, expected in (("4k", "1000", (65_015, 63)), ("1k", "5", (1024, 5)), ("1m", "999", (1 << 20, 999))):
+        task.spec.log_driver.options.update({"max-size": size, "max-file": count})
+        options = log_options(task, Path("log"))
+        assert options is not None
+        assert (options.max_bytes, options.max_files) == expected
