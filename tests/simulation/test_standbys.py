@@ -308,3 +308,16 @@ def test_only_a_confirmed_copy_attracts_the_standby(chosen: str, *, is_unconfirm
         assert pools.standby().node_id == chosen
 
     with_pools(scenario)()
+
+
+@with_pools
+async def test_a_standby_keeps_to_the_constraints_of_a_service_that_has_not_started(pools: Pools) -> None:
+    """The data is imported before the first start, so no replica owns it. node0 would be the first choice."""
+    spec = database(replicas=0, volume="imported")
+    spec.task.placement.constraints.append("node.id!=node0")
+    await pools.deploy(spec)
+    await pools.cluster.store.update(
+        lambda transaction: record_restored(transaction, "imported", "node2", is_subvolume=True), reason="test"
+    )
+    await asyncio.sleep(20)
+    assert set(pools.holders("imported")) == {"node1", "node2"}

@@ -333,6 +333,8 @@ def suitable_targets(
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
+    # A service that has not started with the data does not depend on it yet, but its constraints guard it.
+    guards = [_user_revisions(reader, [volume]) for volume in volumes] if for_standby else []
     needs_pool = any(is_on_btrfs(policies_of(reader, volume)) for volume in volumes)
     found = []
     for_stable = []
@@ -358,6 +360,8 @@ def suitable_targets(
             if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
                 for_stable.append((info.total, name, info.node.id))
             obstacles.append(_Rejection(0, *obstacle))
+        elif excluding := [each[0].service_name for each in guards if _all_exclude(each, info.node)]:
+            obstacles.append(_Rejection(1, f"{excluding[0]} may not run on {name}", "add a node"))
         elif broken := first_violated(constraints, info.node):
             obstacles.append(
                 _Rejection(1, f"{name} does not meet its team's constraint {broken}", "add a node, or name one")
@@ -425,17 +429,22 @@ def _gains_by_move(reader: StoreReader, volume: str, node_id: str) -> bool:
 
 def _excluding_service(reader: StoreReader, volumes: Collection[str], node_id: str) -> str:
     """Returns a service that mounts the volumes if the constraints of all exclude a node, or an empty string."""
-    node = reader.get(Node, node_id) or Node()
+    revisions = _user_revisions(reader, volumes)
+    return revisions[0].service_name if _all_exclude(revisions, reader.get(Node, node_id) or Node()) else ""
+
+
+def _user_revisions(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
     tasks = list(_future_users(reader, volumes))
-    revisions = [*tasks, *_with_stable_placement(reader, tasks)]
-    if tasks and all(first_violated(constraints_of(task.spec), node) for task in revisions):
-        return tasks[0].service_name
-    return ""
+    return [*tasks, *_with_stable_placement(reader, tasks)]
+
+
+def _all_exclude(tasks: Sequence[Task], node: Node) -> bool:
+    return bool(tasks) and all(first_violated(constraints_of(task.spec), node) for task in tasks)
 
 
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
     survey = Survey(reader)
-    for service in queries.services(reader):
+    for service in (each for each in queries.services(reader) if each.spec.task.container.mounts):
         example = task_states.new_task(service, 1, task_id="", now_ms=0)
         if _mounts_any(example, volumes):
             yield example
