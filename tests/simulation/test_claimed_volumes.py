@@ -10,6 +10,7 @@ import pytest
 
 from orch_manager.api.volume_transfers import conversions, restores
 from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.backups.records import record_removal
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id, unneeded
 from orch_manager.state.volume_copies import copy_on, record_created, record_found
 from orch_manager.store.tables import cluster_of
@@ -167,3 +168,15 @@ async def test_a_claim_during_an_upgrade_writes_no_new_field(rig: Rig) -> None:
     copy = copy_on(rig.cluster.store, "found", "node1")
     assert copy is not None
     assert (copy.is_unconfirmed, copy.is_subvolume) == (False, False)
+
+
+@with_target
+async def test_a_withdrawn_claim_leaves_no_record(rig: Rig) -> None:
+    """Otherwise a worker could fill the store, with new names each time."""
+    await rig.protect(database(volume=SLOTS, on="node2"))
+    await claim(rig.cluster, LocalVolume(name=CLAIMED))
+    await asyncio.sleep(5)
+    rig.cluster.agents[1].volumes.Clear()
+    await rig.cluster.store.update(partial(record_removal, node_id="node1", volumes=[CLAIMED] * 2), reason="test")
+    await asyncio.sleep(5)
+    assert not rig.record(f"volumes/{CLAIMED}").id

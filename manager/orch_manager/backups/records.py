@@ -8,7 +8,7 @@ from orch_manager.backups import schedule
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import policy_of, settings_of
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, forget, has_current_copy
+from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, copy_on, forget, has_current_copy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -36,9 +36,12 @@ def put(transaction: Transaction, record: BackupRecord) -> None:
 def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
     """Forgets deleted copies. Where that ends a volume, it sets its backups apart from those of a later namesake."""
     for volume in volumes:
+        copy = copy_on(transaction, volume, node_id)
         forget(transaction, node_id, [volume])
-        if transaction.get(BackupRecord, repository_of(volume)) and not volume_exists(transaction, volume):
-            record = record_of(transaction, repository_of(volume))
+        record = record_of(transaction, repository_of(volume))
+        # The record stays for good, so a node must not get one for each name that it claims and withdraws.
+        may_have_backups = record.HasField("last") or (copy is not None and not copy.is_unconfirmed)
+        if may_have_backups and transaction.get(BackupRecord, record.id) and not volume_exists(transaction, volume):
             times_ms = (transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
             record.kept_until_unix_ms = max(times_ms)
             put(transaction, record)
