@@ -9,14 +9,17 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from orch_agent.errors import TaskFailure
 from orch_consensus.engine import Member
 from orch_consensus.errors import ConsensusError, DatastoreError
-from orch_manager.state.volume_copies import CURRENT, DIVERGED
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, VolumeCopy
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, new_copy
+from orch_manager.store.transaction import Transaction
+from orch_proto.dispatcher_pb2 import LeaseRequest
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_rpc.errors import OrchError, Unavailable
@@ -374,3 +377,47 @@ def test_failover_is_refused_where_it_would_not_be_safe() -> None:
         await cluster.finish()
 
     run(scenario())
+
+
+async def add_slots(rig: LeaseRig, count: int, *, is_unconfirmed: bool) -> None:
+    """Adds volumes with failover on node2, which asks for no leases."""
+
+    def write(transaction: Transaction) -> None:
+        volume = Volume(id="slots", spec=transaction.all(Volume)[0].spec)
+        volume.spec.annotations.name = "db-{{.Task.Slot}}"
+        transaction.create(volume)
+        for slot in range(count):
+            copy = new_copy(f"db-{slot}", "node2")
+            copy.state, copy.is_unconfirmed = CURRENT, is_unconfirmed
+            transaction.create(copy)
+
+    await rig.store.update(write, reason="test")
+
+
+@simulated
+async def test_a_claimed_copy_gets_no_lease(rig: LeaseRig) -> None:
+    """A worker can claim thousands, and each would cost the leader's event loop time in every renewal."""
+    await add_slots(rig, 1, is_unconfirmed=True)
+    assert not (await rig.leases.answer(rig.attach("node2"), LeaseRequest())).renewed
+
+
+@simulated
+async def test_the_cost_of_unleased_copies_is_linear(rig: LeaseRig) -> None:
+    """A team can create them, and every leader would stall on them."""
+    await add_slots(rig, 100, is_unconfirmed=False)
+    with patch.object(rig.store, "find", wraps=rig.store.find) as find:
+        await asyncio.sleep(1)
+    assert 100 < find.call_count < 3000
+
+
+@simulated
+async def test_a_renewal_of_many_copies_shares_the_event_loop(rig: LeaseRig) -> None:
+    """With names full of numbers, a team's copies would block it for longer than an election timeout."""
+    await add_slots(rig, 100, is_unconfirmed=False)
+    rig.stop()
+    with patch.object(rig.store, "find", wraps=rig.store.find) as find:
+        renewal = asyncio.create_task(rig.leases.answer(rig.attach("node2"), LeaseRequest()))
+        await asyncio.sleep(0)
+        assert find.call_count < 200
+        assert len((await renewal).renewed) == 100
+        assert find.call_count < 400

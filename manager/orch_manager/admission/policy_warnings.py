@@ -9,7 +9,7 @@ from orch_manager.control_loops.scheduler.filters import Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.control_loops.scheduler.volume_affinity import broken_rule
 from orch_manager.state import queries, task_states
-from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.backups import volumes_of_records
 from orch_manager.state.pods import pod_services
 from orch_manager.state.protection import policies_of
 from orch_manager.state.queries import name_of
@@ -74,7 +74,7 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
             effects[_LEASE].append(name)
         if not is_on_btrfs(old):
             effects[_PRICE].append(name)
-        volumes = volumes_of_record(after, record)
+        volumes = volumes_of_records(after, record)
         copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
         # A copy that was only created is converted too, once a task has started with it.
         existing = (copy for volume in volumes for copy in current_copies(after, volume))

@@ -9,7 +9,7 @@ from orch_manager.admission import validation
 from orch_manager.admission.failovers import check_fence, check_new_failover
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
-from orch_manager.state.backups import settings_of, volumes_of_record
+from orch_manager.state.backups import settings_of, volumes_of_records
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.pods import pod_services
 from orch_manager.state.protection import policies_of
@@ -73,7 +73,7 @@ def _check_change(reader: StoreReader, old: VolumeSpec, record: Volume, what: st
         check_new_failover(reader, record, what)
     if is_protected(old) or not is_protected(record.spec):
         return
-    for volume in volumes_of_record(reader, record):
+    for volume in volumes_of_records(reader, record):
         nodes = sorted(node_name(reader, copy.node_id) for copy in copies_of(reader, volume) if copy.state == CURRENT)
         if len(nodes) > 1:
             noun = protection_noun(record.spec)
@@ -171,7 +171,7 @@ def write_policy_labels(
         if transaction.get(Volume, record.id) is not None:
             transaction.update(record)
             continue
-        if not volumes_of_record(transaction, record):
+        if not volumes_of_records(transaction, record):
             require_room(transaction, name_of(record), what)
         transaction.create(record)
     return warnings

@@ -20,7 +20,7 @@ from orch_manager.backups.records import record_removal
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.backups import volumes_of_records
 from orch_manager.state.owners import owner_of_new
 from orch_manager.state.protection import has_standby, is_volume_protected, policies_of
 from orch_manager.state.task_states import node_is_up
@@ -360,7 +360,7 @@ class VolumeCalls:
 
     def _unused_records(self, name: str) -> list[Volume]:
         for_slots = (item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern))
-        emptied = (item for item in for_slots if not volumes_of_record(self._store, item))
+        emptied = (item for item in for_slots if not volumes_of_records(self._store, item))
         records = [item for item in (*self._store.find(Volume, name=name), *emptied) if not item.stack_id]
         if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()):
             return []

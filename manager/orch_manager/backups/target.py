@@ -15,7 +15,7 @@ from orch_manager.backups import records
 from orch_manager.backups.steps import BackupSteps, StepFailed, backup_call, require_backup_support
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import settings_of, volumes_of_record
+from orch_manager.state.backups import settings_of, volumes_of_records
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.store import Store
@@ -241,7 +241,7 @@ def _remove(transaction: Transaction) -> None:
     saved = [volume for volume in transaction.all(Volume) if volume.spec.HasField("backup")]
     mounts = (mount for service in transaction.all(Service) for mount in service.spec.task.container.mounts)
     mounted = {record_name(mount.source) for mount in mounts}
-    with_copy = {name for volume in saved for name in volumes_of_record(transaction, volume)}
+    with_copy = volumes_of_records(transaction, *saved)
     if needing := sorted(with_copy or mounted.intersection(map(name_of, saved))):
         why = f"volumes are backed up to it, such as {', '.join(needing[:_NAMED])}"
         raise FailedPrecondition(_REMOVE, why, "deploy them without x-orch.backup, remove them, or set another target")

@@ -17,7 +17,7 @@ from orch_manager.clock import Clock
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state.protection import has_enough_managers, policies_of
 from orch_manager.state.task_states import node_is_up
-from orch_manager.state.volume_copies import CURRENT, copy_on, known_state, node_name
+from orch_manager.state.volume_copies import CURRENT, copy_on, is_usable, known_state, node_name
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
@@ -32,11 +32,12 @@ from orch_support.waiting import wait_until
 
 _log = loggers.get("leases")
 _RETRY_S: Final = 0.5
+_COPIES_PER_TURN: Final = 50
 
 
 def has_failover(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a copy is in use, and its volume has the key."""
-    return known_state(copy) == CURRENT and policies_of(reader, copy.volume).HasField("failover")
+    """Returns whether a copy is usable, and its volume has the key."""
+    return is_usable(copy) and policies_of(reader, copy.volume).HasField("failover")
 
 
 class Leases:
@@ -86,19 +87,34 @@ class Leases:
             self.prompt(node_id)
 
     def offer(self, copy: VolumeCopy) -> None:
-        """Prompts the node of a copy that should have a lease, and has none. A node that has one asks by itself."""
-        if not copy.is_leased and copy.volume in self.wanted(self._store, copy.node_id):
+        """Prompts the node of a copy that `has_failover`, and has no lease. A node that has one asks by itself."""
+        if not copy.is_leased and self._is_granting(self._store) and self._has_lasting_quorum():
             self.prompt(copy.node_id)
 
-    def wanted(self, reader: StoreReader, node_id: str) -> set[str]:
-        """Returns the volumes that a node should have a lease for."""
-        is_paused = self._pauses or self._clock.monotonic_s() < self._paused_until_s
-        if is_paused or not has_enough_managers(reader):
+    async def _eligible(self, node_id: str) -> set[str]:
+        """Returns a node's volumes with `failover`. A change meanwhile counts from the next request."""
+        volumes = set()
+        for number, copy in enumerate(filter(is_usable, self._store.find(VolumeCopy, node_id=node_id)), start=1):
+            if has_failover(self._store, copy):
+                volumes.add(copy.volume)
+            if number % _COPIES_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return volumes
+
+    def _wanted(self, reader: StoreReader, node_id: str, eligible: set[str]) -> set[str]:
+        """Returns those of the `_eligible` volumes that a node should have a lease for."""
+        if not self._is_granting(reader):
             return set()
-        copies = [copy for copy in reader.find(VolumeCopy, node_id=node_id) if has_failover(reader, copy)]
+        copies = [
+            copy for copy in reader.find(VolumeCopy, node_id=node_id) if copy.volume in eligible and is_usable(copy)
+        ]
         if not self._has_lasting_quorum():
             return {copy.volume for copy in copies if copy.is_leased}
         return {copy.volume for copy in copies}
+
+    def _is_granting(self, reader: StoreReader) -> bool:
+        is_paused = self._pauses or self._clock.monotonic_s() < self._paused_until_s
+        return not is_paused and has_enough_managers(reader)
 
     def _has_lasting_quorum(self) -> bool:
         """Returns whether the managers whose daemons are attached, and are not exiting, make a quorum.
@@ -120,11 +136,12 @@ class Leases:
     async def answer(self, session: AgentSession, request: LeaseRequest) -> LeaseAnswer:
         """Returns the answer to a request, once the quorum has confirmed this leader. The session limits the wait."""
         node_id = session.node_id
-        unleased = await self._record(session, request)
+        eligible = set() if request.is_restarting else await self._eligible(node_id)
+        unleased = await self._record(session, request, eligible)
         while not await self._confirm_leadership():  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
         # Nothing is awaited from here on, so `end` either prevents this renewal or knows its time.
-        wanted = set() if request.is_restarting else self.wanted(self._store, node_id)
+        wanted = self._wanted(self._store, node_id, eligible)
         answer = LeaseAnswer(duration_ms=defaults.LEASE_MS)
         for volume in sorted(wanted.union(request.marked)):
             copy = copy_on(self._store, volume, node_id) or VolumeCopy()
@@ -155,30 +172,34 @@ class Leases:
             return False
         return self._still_leads(term)  # a follower passes a barrier too
 
-    async def _record(self, session: AgentSession, request: LeaseRequest) -> set[str]:
+    async def _record(self, session: AgentSession, request: LeaseRequest, eligible: set[str]) -> set[str]:
         """Updates `is_leased` of a node's copies. Returns the marked volumes on whose fences no leader can rely."""
-        edits, unleased = self._edits(self._store, session.node_id, request)
+        edits, unleased = self._edits(self._store, session.node_id, request, eligible)
         if not edits and not unleased:
             return set()
         # Even without an edit, only a transaction comes after every write whose outcome was unknown.
         try:
             timeout_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
-            write = partial(self._write, session, request)
+            write = partial(self._write, session, request, eligible)
             return await self._store.update(write, reason="leases", timeout_s=timeout_s)
         except (ConsensusError, StoreError) as error:
             _log.warning("lease.not_recorded", node=session.node_id, reason=error)
             return set()  # the node keeps its fences, and gets its renewals
 
-    def _write(self, session: AgentSession, request: LeaseRequest, transaction: Transaction) -> set[str]:
+    def _write(
+        self, session: AgentSession, request: LeaseRequest, eligible: set[str], transaction: Transaction
+    ) -> set[str]:
         if self._sessions.get(session.node_id) is not session:
             return set()  # a later session may have lifted what this one reports
-        edits, unleased = self._edits(transaction, session.node_id, request)
+        edits, unleased = self._edits(transaction, session.node_id, request, eligible)
         for copy in edits:
             transaction.update(copy)
         return unleased
 
-    def _edits(self, reader: StoreReader, node_id: str, request: LeaseRequest) -> tuple[list[VolumeCopy], set[str]]:
-        wanted = set() if request.is_restarting else self.wanted(reader, node_id)
+    def _edits(
+        self, reader: StoreReader, node_id: str, request: LeaseRequest, eligible: set[str]
+    ) -> tuple[list[VolumeCopy], set[str]]:
+        wanted = self._wanted(reader, node_id, eligible)
         leased = wanted.intersection(request.fenced)
         edits = []
         for stored in reader.find(VolumeCopy, node_id=node_id):

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.leases import Leases, has_failover
 from orch_manager.standbys.groups import StandbyGroup, group_of
-from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.backups import volumes_of_records
 from orch_manager.state.protection import has_enough_managers, has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import copies_of, copy_on, node_name
@@ -91,7 +92,7 @@ class AutomaticFailovers:
                     while True:
                         on_btrfs = self._store.find(Volume, btrfs=True)  # `failover` requires `standby`
                         records = [each for each in on_btrfs if each.spec.HasField("failover")]
-                        self._examine(records, tasks)
+                        await self._examine(records, tasks)
                         if not records:
                             await signal.wait()
                         await asyncio.sleep(defaults.LEASE_MS / defaults.LEASE_RENEWALS / _CHECKS_PER_RENEWAL / 1000)
@@ -101,21 +102,23 @@ class AutomaticFailovers:
             self._failures.clear()
             self._unleased_since_s.clear()
 
-    def _copies(self, records: Sequence[Volume]) -> Iterator[VolumeCopy]:
-        for record in records:
-            for volume in volumes_of_record(self._store, record):
-                yield from (copy for copy in copies_of(self._store, volume) if has_failover(self._store, copy))
+    def _copies(self, records: Sequence[Volume]) -> list[VolumeCopy]:
+        volumes = volumes_of_records(self._store, *records)
+        return [copy for name in volumes for copy in copies_of(self._store, name) if has_failover(self._store, copy)]
 
-    def _examine(self, records: Sequence[Volume], tasks: TaskGroup) -> None:
-        copies = list(self._copies(records))
+    async def _examine(self, records: Sequence[Volume], tasks: TaskGroup) -> None:
+        """A team can have thousands of copies, so they share the event loop. `_decide` reads each of them again."""
+        copies = await self._store.read_in_thread("", partial(self._copies, records)) if records else []
         now_s = self._clock.monotonic_s()
         since_s = self._unleased_since_s
         self._unleased_since_s = {copy.id: since_s.get(copy.id, now_s) for copy in copies if not copy.is_leased}
         ended = {copy.id for copy in copies if copy.is_leased and not self._leases.wait_s([copy])}
         self._failures = {key: why for key, why in self._failures.items() if key in ended}
+        for copy in {copy.node_id: copy for copy in copies if not copy.is_leased}.values():
+            self._leases.offer(copy)  # one prompt covers all copies of a node
         troubles = []
         for copy in copies:
-            self._leases.offer(copy)
+            await asyncio.sleep(0)
             is_silent = copy.id in ended or (not copy.is_leased and not self._is_up(copy))
             why = self._start_failover(copy, tasks) if is_silent else self._why_unleased(copy, now_s)
             if why:

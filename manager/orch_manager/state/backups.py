@@ -21,10 +21,16 @@ def policy_of(reader: StoreReader, volume: str) -> BackupPolicy | None:
     return spec.backup if spec.HasField("backup") else None
 
 
-def volumes_of_record(reader: StoreReader, record: Volume) -> list[str]:
-    """Returns the volumes with a copy that a record stands for: its own, or one for each slot if its name has that."""
-    name = record.spec.annotations.name
-    if SLOT not in name:
-        return [name] if reader.find(VolumeCopy, volume=name) else []
-    volumes = {copy.volume for copy in reader.all(VolumeCopy) if name in slot_patterns(copy.volume)}
-    return sorted(volume for volume in volumes if owner_by_name(reader, Volume, volume) == record.team)
+def volumes_of_records(reader: StoreReader, *records: Volume) -> list[str]:
+    """Returns the volumes with a copy that records stand for: their own, or one for each slot if a name has that.
+
+    Such a name costs a pass over all copies, so pass many records at once.
+    """
+    teams = {record.spec.annotations.name: record.team for record in records}
+    volumes = {name for name in teams if SLOT not in name and reader.find(VolumeCopy, volume=name)}
+    if prefixes := tuple({name.partition(SLOT)[0] for name in teams if SLOT in name}):
+        for volume in {copy.volume for copy in reader.all(VolumeCopy) if copy.volume.startswith(prefixes)}:
+            owner = owner_by_name(reader, Volume, volume)
+            if any(teams.get(pattern) == owner for pattern in slot_patterns(volume)):
+                volumes.add(volume)
+    return sorted(volumes)

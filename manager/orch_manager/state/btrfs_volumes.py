@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.backups import volumes_of_records
 from orch_manager.state.protection import has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, is_usable, known_state
@@ -19,9 +19,8 @@ from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 def btrfs_copies(reader: StoreReader) -> list[VolumeCopy]:
     """Returns the current and lost copies that have to do with btrfs. Other volumes cost nothing."""
     copies = {copy.id: copy for copy in reader.find(VolumeCopy, btrfs=True)}
-    for record in reader.find(Volume, btrfs=True):
-        for volume in volumes_of_record(reader, record):
-            copies |= {copy.id: copy for copy in copies_of(reader, volume)}
+    for volume in volumes_of_records(reader, *reader.find(Volume, btrfs=True)):
+        copies |= {copy.id: copy for copy in copies_of(reader, volume)}
     return [copy for _, copy in sorted(copies.items()) if known_state(copy) in (CURRENT, LOST)]
 
 
