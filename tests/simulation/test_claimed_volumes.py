@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from orch_manager.api.volume_transfers import conversions, restores
+from orch_manager.api.volume_transfers.planning import suitable_targets
 from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.backups.records import record_removal
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id, unneeded
@@ -152,6 +153,15 @@ async def test_no_drain_confirms_a_claim(rig: Rig) -> None:
         await transfer(rig, drain)
     move = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="shop_new", target="node2")
     assert await transfer(rig, move) == ["node2"]
+
+
+@with_target
+async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_started(rig: Rig) -> None:
+    """No replica owns the imported data yet, so any node seems to suit it."""
+    await rig.protect(database(replicas=0, volume="shop_new", on="node2"))
+    imported = partial(record_created, volume="shop_new", node_id="node1", holds_data=True)
+    await rig.cluster.store.update(imported, reason="test")
+    assert suitable_targets(rig.cluster.store, "cannot drain", ["shop_new"], "node1") == ["node2"]
 
 
 @with_target

@@ -333,8 +333,8 @@ def suitable_targets(
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
-    # A service that has not started with the data does not depend on it yet, but its constraints guard it.
-    guards = [_user_revisions(reader, [volume]) for volume in volumes] if for_standby else []
+    # A service that has not started with the data does not depend on it yet, but its constraints apply to it.
+    revisions = [_user_revisions(reader, [volume]) for volume in volumes]
     needs_pool = any(is_on_btrfs(policies_of(reader, volume)) for volume in volumes)
     found = []
     for_stable = []
@@ -360,7 +360,7 @@ def suitable_targets(
             if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
                 for_stable.append((info.total, name, info.node.id))
             obstacles.append(_Rejection(0, *obstacle))
-        elif excluding := [each[0].service_name for each in guards if _all_exclude(each, info.node)]:
+        elif excluding := [each[0].service_name for each in revisions if _all_exclude(each, info.node)]:
             obstacles.append(_Rejection(1, f"{excluding[0]} may not run on {name}", "add a node"))
         elif broken := first_violated(constraints, info.node):
             obstacles.append(
