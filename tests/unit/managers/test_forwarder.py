@@ -276,13 +276,16 @@ def test_a_new_leader_serves_the_streams_that_have_waited_for_it(handler: Any, a
 
     async def scenario() -> None:
         scene = ForwardingSetup()
-        server = grpc.aio.server(
-            interceptors=[ErrorInterceptor(), ForwardingInterceptor(scene.leader, scene.forwarder, Mock())]
-        )
+
+        def forward_and_win(*arguments: Any, **options: Any) -> AsyncIterator[bytes]:
+            asyncio.get_running_loop().call_later(0.1, scene.leads, 1)
+            return scene.forwarder.stream(*arguments, **options)
+
+        forwarding = ForwardingInterceptor(scene.leader, Mock(stream=forward_and_win), Mock())
+        server = grpc.aio.server(interceptors=[ErrorInterceptor(), forwarding])
         server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("orch.v1.Control", {"Exec": handler})])
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
-        asyncio.get_running_loop().call_later(0.2, scene.leads, 1)
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             call: Any = channel.stream_stream("/orch.v1.Control/Exec", None, None)(iter([b"a", b"b"][: len(answers)]))
             assert [answer async for answer in call] == answers
