@@ -6,12 +6,14 @@ import asyncio
 import re
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
+from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.queries import redacted
 from orch_manager.store.schema import API_KINDS
 from orch_proto import control_pb2 as control
@@ -195,6 +197,20 @@ async def test_a_certificate_must_be_usable(world: World) -> None:
     spec.endpoint.routes[0].certificate = "other"
     with pytest.raises(InvalidArgument, match="shop_api and shop_web have different certificates"):
         await world.update(spec)
+
+
+@simulated
+async def test_a_team_cannot_multiply_the_work_for_a_certificate(world: World) -> None:
+    """Other writes wait while it is read. That happens once for a host, and only within the team's limit."""
+    await world.allow("evil", "*.test")
+    key, numbers = pem("*.x.test"), range(defaults.TEAM_HOSTS + 1)
+    hosts = ", ".join(f"{{host: h{n}.x.test, certificate: pem}}" for n in numbers)
+    paths = ", ".join(f"{{host: a.x.test/{n}, certificate: pem}}" for n in numbers)
+    with patch("orch_manager.admission.routes.read_own_certificate", wraps=read_own_certificate) as read:
+        with pytest.raises(PermissionDenied, match="hosts in total"):
+            await world.deploy("evil", EVIL, key=key, web=web(hosts))
+        await world.deploy("evil", EVIL, key=key, web=web(paths))
+    assert read.call_count == 2  # before the transaction, and in it
 
 
 @simulated

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import NamedTuple
 
 from orch_manager.admission.route_nodes import check_route_nodes, old_node_warnings
@@ -58,6 +59,8 @@ def admit_routes(
     Raises:
         OrchError: a route is refused.
     """
+    if request.team:  # first, because it limits the work below
+        _check_totals(reader, writes, request, what)
     old = [
         Claim(route_owner(reader, item), spec.annotations.name, route)
         for spec, item in writes
@@ -73,11 +76,12 @@ def admit_routes(
     if old != new or (new and request.pruned):
         replaced = {*request.pruned, *(spec.annotations.name for spec, _ in writes)}
         before, after = Claims(reader), Claims(reader, replaced)
+        problem_of = cache(partial(_certificate_problem, reader, request))  # every path of a host may name it
         for claim in new:
             if rival := after.rival(claim):
                 raise FailedPrecondition(what, *_conflict(claim, rival, request), route=route_name(claim.route))
             if claim.route.certificate_id:
-                warnings += _check_certificate(reader, claim, before, what, request)
+                warnings += _check_certificate(problem_of, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
             after.add(claim)
         if not request.is_rollback:  # a removed zone must not prevent it
@@ -86,8 +90,6 @@ def admit_routes(
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
             warnings += (f"{route_name(route)} is no longer routed: that version does not have it" for route in lost)
-    if request.team:
-        _check_totals(reader, writes, request, what)
     warnings += old_node_warnings(reader, (spec for spec, _ in writes))
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
@@ -200,7 +202,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
 
 
 def _check_certificate(
-    reader: StoreReader, claim: Claim, before: Claims, what: str, request: RequestContext
+    problem_of: Callable[[str, str], str], claim: Claim, before: Claims, what: str, request: RequestContext
 ) -> Iterator[str]:
     """Checks a certificate that is new for its host. A rollback keeps the present one."""
     route = claim.route
@@ -213,22 +215,22 @@ def _check_certificate(
         return
     if current_call().caller.user_role is UserRole.READ:
         return  # a reader's plan must not depend on the content of secrets
-    secret = request.new_secrets.get(route.certificate_id) or reader.get(Secret, route.certificate_id) or Secret()
-    if problem := _certificate_problem(secret.spec.data, route.host, request.now_ms):
+    if problem := problem_of(route.certificate_id, route.host):
         advice = f"give it a valid chain for {route.host} and its key, for example: cat fullchain.pem privkey.pem"
         raise InvalidArgument(
             what, f"service {claim.service}: secret {route.certificate} {problem}", advice, route=route_name(route)
         )
 
 
-def _certificate_problem(data: bytes, host: str, now_ms: int) -> str:
+def _certificate_problem(reader: StoreReader, request: RequestContext, secret_id: str, host: str) -> str:
+    secret = request.new_secrets.get(secret_id) or reader.get(Secret, secret_id) or Secret()
     try:
-        leaf = read_own_certificate(data, host).leaf
+        leaf = read_own_certificate(secret.spec.data, host).leaf
     except ValueError as error:
         return str(error)
-    if leaf.not_valid_before_utc.timestamp() * 1000 > now_ms + defaults.CERTIFICATE_SKEW_MS:
+    if leaf.not_valid_before_utc.timestamp() * 1000 > request.now_ms + defaults.CERTIFICATE_SKEW_MS:
         return f"has a certificate that is not valid until {leaf.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-    has_expired = leaf.not_valid_after_utc.timestamp() * 1000 <= now_ms
+    has_expired = leaf.not_valid_after_utc.timestamp() * 1000 <= request.now_ms
     return f"has a certificate that expired on {leaf.not_valid_after_utc:%Y-%m-%d}" if has_expired else ""
 
 

@@ -18,6 +18,7 @@ from orch_model.ingress.syntax import serves
 from orch_proto import defaults
 
 _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
+_NO_CERTIFICATE: Final = "has no certificate in PEM format"
 #: A key's kind is checked first. Loading a hostile DSA or Diffie-Hellman key stops all threads, for up to days.
 _CHAIN_KEYS: Final = (
     PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
@@ -53,11 +54,15 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
     """
     try:
         chain = x509.load_pem_x509_certificates(data)
+    except _UNREADABLE:
+        raise ValueError(_NO_CERTIFICATE) from None
+    _check_size(b"".join(item.public_bytes(Encoding.PEM) for item in chain))  # before their keys are loaded
+    try:
         supported = [item for item in chain if item.public_key_algorithm_oid in _CHAIN_KEYS]
         public_keys: list[object] = [item.public_key() for item in supported]
         is_weak = any(map(_is_weak, supported))
     except _UNREADABLE:
-        raise ValueError("has no certificate in PEM format") from None
+        raise ValueError(_NO_CERTIFICATE) from None
     if supported != chain:
         raise ValueError("has a certificate with an unsupported kind of key")
     key = _read_key(data)
@@ -76,9 +81,13 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
         raise ValueError("has a certificate in its chain whose key or signature is too weak")
     pem = b"".join(item.public_bytes(Encoding.PEM) for item in (leaf, *chain))
     pem += key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    _check_size(pem)
+    return OwnCertificate(pem, leaf)
+
+
+def _check_size(pem: bytes) -> None:
     if len(pem) > defaults.OWN_CERTIFICATE_BYTES:
         raise ValueError(f"has a chain and key of more than {defaults.OWN_CERTIFICATE_BYTES} bytes")
-    return OwnCertificate(pem, leaf)
 
 
 def _read_key(data: bytes) -> PrivateKeyTypes:
@@ -98,7 +107,8 @@ def _read_key(data: bytes) -> PrivateKeyTypes:
 def _is_weak(certificate: x509.Certificate) -> bool:
     """Returns whether HAProxy would refuse a certificate, as OpenSSL's security level 2 demands."""
     key, digest = certificate.public_key(), certificate.signature_hash_algorithm
-    least_bits = 224 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
+    # That level allows P-224, but no browser does, and its compressed points are slow to load.
+    least_bits = 256 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
     # A root's signature does not matter. The subject is read last, because a long common name causes a warning.
     has_weak_signature = digest is not None and digest.digest_size < 28 and certificate.issuer != certificate.subject
     return has_weak_signature or getattr(key, "key_size", least_bits) < least_bits

@@ -60,3 +60,12 @@ def test_the_usual_forms_of_keys_are_read() -> None:
         for form in (PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL):
             data = b"comment\n" + key.private_bytes(Encoding.PEM, form, NoEncryption()) + certificate(key)
             assert read_own_certificate(data, "a.test") == read_own_certificate(data.replace(b"\n", b"\r\n"), "a.test")
+
+
+def test_a_chain_that_is_slow_to_read_is_refused() -> None:
+    """Other writes wait meanwhile. The size is checked before any key is loaded."""
+    slow = certificate(ec.generate_private_key(ec.SECP224R1()))
+    with pytest.raises(ValueError, match="too weak"):
+        read_own_certificate(secret(KEY) + slow, "a.test")
+    with pytest.raises(ValueError, match="more than 15000 bytes"):
+        read_own_certificate(secret(KEY) + 30 * slow, "a.test")
