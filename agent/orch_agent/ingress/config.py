@@ -295,13 +295,14 @@ if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request set-timeout client 1h if {_IS_GRPC}
 .endif
   http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
-  http-request allow if {{ var(txn.is_passed_on) -m found }}
+  # Such a request also loses its forged headers: if the successor takes no connection, HAProxy tries a task instead.
+  acl passed_on var(txn.is_passed_on) -m found
   http-request return {error_pages.MAINTENANCE} \
-if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }}
+if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }} !passed_on
   http-request set-path "%[{route_entry.field("prefix_to_strip")},concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" \
-if strips
-  http-request redirect prefix https://%[{route_entry.field("redirect")}] code 308 if redirects
-  {sticky.ON_REQUEST}
+if strips !passed_on
+  http-request redirect prefix https://%[{route_entry.field("redirect")}] code 308 if redirects !passed_on
+  {sticky.ON_REQUEST} if !passed_on
   {guard_rules.TO_TASK}
   {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.

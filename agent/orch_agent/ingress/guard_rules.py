@@ -88,10 +88,10 @@ http-request lua.compare_guard if {{ var(txn.hold) -m found }}
 if {{ var(txn.has_new_guard) -m found }} !{{ var(txn.is_question) -m found }}
   http-request {_UNAVAILABLE} if {{ var(txn.hold) -m found }} !{{ var(txn.is_compared) -m found }}"""
 
-#: For a request that is not passed on, because the successor needs the password. A question already has its headers.
+#: A request that is passed on keeps its password for the successor. A question already has its headers.
 TO_TASK: Final = f"""\
-http-request del-header Authorization if {{ var(txn.has_password) -m found }}
-  http-request set-timeout server {defaults.ROUTE_LOGIN_MS}ms if {{ var(txn.is_question) -m found }}
+http-request del-header Authorization if {{ var(txn.has_password) -m found }} !passed_on
+  http-request set-timeout server {defaults.ROUTE_LOGIN_MS}ms if {{ var(txn.is_question) -m found }} !passed_on
   http-request allow if {{ var(txn.is_question) -m found }}"""
 
 _MOST_LOGIN_COOKIES: Final = 32

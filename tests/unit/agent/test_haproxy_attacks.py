@@ -7,7 +7,8 @@ from contextlib import closing, suppress
 
 import pytest
 
-from orch_agent.ingress.maps import HOSTS_MAP, MAPS, Map
+from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
+from orch_agent.ingress.maps import EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, Map
 from orch_agent.ingress.route_table import RouteTable
 from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress
 from polling import until
@@ -132,3 +133,33 @@ async def test_an_interrupted_first_deploy(rig: Rig) -> None:
             await RouteTable(maps).take_over()
         assert (await rig.ask("admin.shop.test/")).status == 404
     await deploy
+
+
+async def _hold_and_reload(rig: Rig) -> dict[str, str]:
+    """Returns the headers of a request that a reload finds still held, although its task has arrived."""
+    api = await rig.haproxy.connect()
+    assert api is not None
+    with closing(api):
+        await api.do("prompt")
+        await api.do(f"add map {HOLDING_MAP} b0 {EMPTY}")
+    held = asyncio.create_task(rig.ask("shop.test/", {"X-Forwarded-For": "10.0.0.1", "Forwarded": "for=10.0.0.1"}))
+    await until(lambda: rig.woken)
+    await rig.assign("more", OPEN, tasks=["more"])
+    return dict((await held).seen["headers"])
+
+
+@with_rig(backends=1)
+async def test_an_unreachable_successor_lets_no_forged_header_through(rig: Rig) -> None:
+    """HAProxy then tries a task instead."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    (rig.directory / SUCCESSOR_SOCKET).chmod(0)
+    headers = await _hold_and_reload(rig)
+    assert (headers["x-forwarded-for"], headers.get("forwarded")) == ("127.0.0.1", None)
+
+
+@with_rig(backends=1)
+async def test_the_successor_finds_the_client_of_a_trusted_proxy(rig: Rig) -> None:
+    """It reads the headers that the old process has written."""
+    rig.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
+    await close_shop(rig, AssignedGuard(allow=["10.0.0.1/32"]))
+    assert (await _hold_and_reload(rig))["x-forwarded-for"] == "10.0.0.1"
