@@ -51,6 +51,42 @@ def hook(own_lab: Lab) -> Iterator[Receiver]:
         print(*(request.body for request in receiver.requests), problems(own_lab.playground), sep="\n")
 
 
+def busy_stack(version: int) -> str:
+    """Returns an autoscaled site, and one with a single replica that is frozen for its backups."""
+    autoscale = {"min": 1, "max": 3, "requests": 4, "calm_period": "30s"}
+    web = service("web.example.com", version=version, order="start-first", autoscale=autoscale)
+    wiki = service("wiki.example.com", version=version) | {"volumes": ["data:/data"]}
+    volumes = {"data": {"x-orch": {"backup": "*/5 * * * *"}}}
+    return json.dumps({"services": {"web": web, "wiki": wiki}, "volumes": volumes})
+
+
+# It comes first, so that the outages run in other processes meanwhile.
+def test_a_busy_half_hour_raises_no_alarm(own_lab: Lab, hook: Receiver) -> None:
+    """Releases, autoscaling and backups under load give neither a problem nor a message."""
+    cluster = own_lab.playground
+    (cluster.folder / "target").mkdir()
+    cluster.orch("backup", "target", str(cluster.folder / "target"), limit_s=200)
+    version = 0
+    cluster.deploy("busy", busy_stack(version), limit_s=200)
+    web, wiki = own_lab.sites("web.example.com"), own_lab.sites("wiki.example.com")
+    replicas: set[int] = set()
+    end_s = time.monotonic() + HEALTHY_S
+    while time.monotonic() < end_s:
+        version += 1
+        is_peak = version % 2 == 1
+        with posting(wiki + (web * 5 if is_peak else web), pause_s=1):
+            cluster.deploy("busy", busy_stack(version), "--detach")
+            for _ in range(12):
+                time.sleep(10)
+                assert not problems(cluster)
+                replicas.add(cluster.services()["busy_web"].spec.mode.replicated.replicas)
+    backups = cluster.orch("backup", "ls", "busy_data", limit_s=200).stdout
+    print(f"{version} releases, with {sorted(replicas)} replicas\n{backups}")
+    assert replicas >= {1, 3}
+    assert len(backups.splitlines()) > 1
+    assert not hook.requests
+
+
 @pytest.mark.parametrize("name", OUTAGES)
 def test_an_outage_is_named_and_announced_once(own_lab: Lab, hook: Receiver, name: str) -> None:
     """Status gives its cause in time. There is one message about it, and one about the recovery."""
@@ -92,38 +128,3 @@ def test_failing_requests_and_a_full_disk_are_named(own_lab: Lab) -> None:
 
     with visitors(shop.deploy()), errors.cause(shop), disk.cause(shop):
         wait_for(names_both, "both problems", 150)
-
-
-def busy_stack(version: int) -> str:
-    """Returns an autoscaled site, and one with a single replica that is frozen for its backups."""
-    autoscale = {"min": 1, "max": 3, "requests": 4, "calm_period": "30s"}
-    web = service("web.example.com", version=version, order="start-first", autoscale=autoscale)
-    wiki = service("wiki.example.com", version=version) | {"volumes": ["data:/data"]}
-    volumes = {"data": {"x-orch": {"backup": "*/5 * * * *"}}}
-    return json.dumps({"services": {"web": web, "wiki": wiki}, "volumes": volumes})
-
-
-def test_a_busy_half_hour_raises_no_alarm(own_lab: Lab, hook: Receiver) -> None:
-    """Releases, autoscaling and backups under load give neither a problem nor a message."""
-    cluster = own_lab.playground
-    (cluster.folder / "target").mkdir()
-    cluster.orch("backup", "target", str(cluster.folder / "target"), limit_s=200)
-    version = 0
-    cluster.deploy("busy", busy_stack(version), limit_s=200)
-    web, wiki = own_lab.sites("web.example.com"), own_lab.sites("wiki.example.com")
-    replicas: set[int] = set()
-    end_s = time.monotonic() + HEALTHY_S
-    while time.monotonic() < end_s:
-        version += 1
-        is_peak = version % 2 == 1
-        with posting(wiki + (web * 5 if is_peak else web), pause_s=1):
-            cluster.deploy("busy", busy_stack(version), "--detach")
-            for _ in range(12):
-                time.sleep(10)
-                assert not problems(cluster)
-                replicas.add(cluster.services()["busy_web"].spec.mode.replicated.replicas)
-    backups = cluster.orch("backup", "ls", "busy_data", limit_s=200).stdout
-    print(f"{version} releases, with {sorted(replicas)} replicas\n{backups}")
-    assert replicas >= {1, 3}
-    assert len(backups.splitlines()) > 1
-    assert not hook.requests
