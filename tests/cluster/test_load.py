@@ -119,8 +119,8 @@ def drain(web: Playground) -> None:
 @pytest.mark.parametrize(
     ("change", "requests"),
     [
-        (update("stop-first"), MIN_REQUESTS),
-        (drain, MIN_REQUESTS),
+        pytest.param(update("stop-first"), MIN_REQUESTS, marks=pytest.mark.promise),
+        pytest.param(drain, MIN_REQUESTS, marks=pytest.mark.promise),
         *(
             pytest.param(change, 10_000, marks=pytest.mark.long)
             for change in (update("stop-first"), update("start-first"), scale, drain)

@@ -29,6 +29,7 @@ def _assert_recovery(cluster: Playground) -> None:
     cluster.orch("stack", "rm", "health")
 
 
+@pytest.mark.promise
 def test_full_disk(clean: Playground) -> None:
     """Tasks wait while the disk for their logs is full, and start when there is room again."""
     directory = clean.node.state_dir / "logs"

@@ -170,6 +170,7 @@ def test_no_request_causes_an_unexpected_exception(victim: Playground, count: in
     assert "Traceback" not in log, log[log.find("Traceback") :][:5000]
 
 
+@pytest.mark.promise
 def test_malformed_and_huge_requests(api: ApiClient) -> None:
     """Broken HTTP and oversized bodies are refused, whether or not they announce their size."""
     post, size = b"POST /configs/create HTTP/1.1\r\nHost: x\r\n", defaults.GATEWAY_BODY_BYTES + 1
@@ -184,6 +185,7 @@ def test_malformed_and_huge_requests(api: ApiClient) -> None:
         assert first_bytes(api, request)[9:12] == status, request[:80]
 
 
+@pytest.mark.promise
 def test_flood_of_connections(playground: Playground, api: ApiClient) -> None:
     """Connections beyond a client's limit get 429, and the client can continue when it closes the others."""
     api.get("/version")  # starts the gateway

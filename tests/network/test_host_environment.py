@@ -51,6 +51,7 @@ def server_name(path: str, address: str, port: int, timeout_s: float = 20.0) -> 
     return ""
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("subnet", "used", "unused"), [("10.0.2.0/24", "10.0.2.5", "10.0.3.5"), ("fd00:2::/64", "fd00:2::5", "fd00:3::5")]
 )
@@ -76,6 +77,7 @@ def test_packets_for_other_networks_do_not_reach_the_lan(
         assert restarted.reconcile() == []
 
 
+@pytest.mark.promise
 def test_overlapping_subnets_do_not_block_neighbours_or_clients(lab: Lab, net: NetworkClient) -> None:
     """Tasks of the same network and outside clients are served even if another network contains their addresses."""
     lab.serve(lab.task_path("web"), "web", 80)
@@ -84,6 +86,7 @@ def test_overlapping_subnets_do_not_block_neighbours_or_clients(lab: Lab, net: N
     assert {server_name(lab.client_path, address, 8080) for address in (lab.NODE_ADDRESS, NODE6)} == {"web"}
 
 
+@pytest.mark.promise
 def test_the_shipped_firewall_passes_what_orch_needs(lab: Lab, net: NetworkClient) -> None:
     """Published ports, outgoing connections and manager ports work, others are closed, and reloads delete nothing."""
     lab.serve(lab.task_path("web"), "web", 80)
@@ -100,6 +103,7 @@ def test_the_shipped_firewall_passes_what_orch_needs(lab: Lab, net: NetworkClien
     assert "node-table" not in json.dumps(net.stats())
 
 
+@pytest.mark.promise
 def test_a_flushed_ruleset_is_restored_before_the_periodic_check(lab: Lab) -> None:
     """Published ports answer again after each `flush ruleset`, without a request to reconcile."""
     lab.serve(lab.task_path("web"), "web", 80)
@@ -111,6 +115,7 @@ def test_a_flushed_ruleset_is_restored_before_the_periodic_check(lab: Lab) -> No
         )
 
 
+@pytest.mark.promise
 def test_the_operators_rules_are_reloaded_or_reported(lab: Lab, net: NetworkClient) -> None:
     """Rules in the firewall's own file apply after `flush ruleset`. If the file lacks them, the node says so."""
     lab.serve(lab.task_path("web"), "web", 80)
@@ -123,6 +128,7 @@ def test_the_operators_rules_are_reloaded_or_reported(lab: Lab, net: NetworkClie
         assert ("chain user of table ip orch were deleted" in json.dumps(net.status()["notes"])) is not bool(text)
 
 
+@pytest.mark.promise
 def test_a_flow_that_began_during_a_reload_recovers(lab: Lab, net: NetworkClient) -> None:
     """A UDP client that sent while orch's table was missing is served afterwards from the same source port."""
     lab.serve(lab.task_path("web"), "web", 80, kind="udp")
@@ -138,6 +144,7 @@ def test_a_flow_that_began_during_a_reload_recovers(lab: Lab, net: NetworkClient
         assert json.loads(client.recv(2048))["name"] == "web"
 
 
+@pytest.mark.promise
 def test_timeouts_are_raised_but_never_lowered(lab: Lab, net: NetworkClient) -> None:
     """Node and router keep half-closed connections for over two hours. An operator's longer timeout stays."""
     timeout = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")

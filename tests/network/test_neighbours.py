@@ -22,6 +22,8 @@ from orch_network.store import DesiredStateStore
 from orch_playground.network import _forward_rules
 from process_state import in_network_namespace
 
+pytestmark = pytest.mark.promise
+
 DUAL = replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1")
 WEB, PRIVATE = ("10.0.1.5", "fd00:1::5"), ("198.51.100.2", "2001:db8:1::2")
 ROUTER = ("169.254.64.2", "fd6f:7263:6801::2")
@@ -248,7 +250,6 @@ def test_a_host_forwards_for_its_playground_only(lab: Lab, private: str) -> None
         assert not arrives(lab.client_path, (PRIVATE[0], 8), private)
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize("version", [0, 1], ids=["ipv4", "ipv6"])
 def test_a_neighbour_cannot_pose_as_a_router(lab: Lab, private: str, version: int) -> None:
     """It neither answers for one, nor attracts its traffic with a route from DHCP or a router advertisement."""
@@ -275,7 +276,6 @@ def test_a_neighbour_cannot_pose_as_a_router(lab: Lab, private: str, version: in
         assert client.recv(10) == b"real"
 
 
-@pytest.mark.promise
 @pytest.mark.usefixtures("private")
 @pytest.mark.parametrize(("node", "peer"), [(Lab.NODE_ADDRESS, "10.0.1.6"), ("2001:db8::1", "fd00:1::6")])
 def test_a_neighbour_cannot_pose_as_a_task(lab: Lab, node: str, peer: str) -> None:
@@ -300,7 +300,6 @@ def test_a_neighbour_cannot_pose_as_a_task(lab: Lab, node: str, peer: str) -> No
         assert real.recv(10) == b"secret"
 
 
-@pytest.mark.promise
 @pytest.mark.usefixtures("private")
 @pytest.mark.parametrize("node", [Lab.NODE_ADDRESS, "2001:db8::1"])
 def test_a_neighbour_cannot_answer_for_the_node(lab: Lab, node: str) -> None:
@@ -323,7 +322,6 @@ def test_a_neighbour_cannot_answer_for_the_node(lab: Lab, node: str) -> None:
         assert client.recv(10) == b"real"
 
 
-@pytest.mark.promise
 @pytest.mark.usefixtures("private")
 @pytest.mark.parametrize(("node", "peer"), [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), ("2001:db8::1", "2001:db8::2")])
 @pytest.mark.parametrize(

@@ -51,6 +51,7 @@ def _links(path: str) -> list[str]:
     return [link.get("ifalias", link["ifname"]) for link in links if "ifalias" in link or link["ifname"][:2] != "t-"]
 
 
+@pytest.mark.promise
 def test_restart_does_not_interrupt_traffic(lab: Lab, net: NetworkClient) -> None:
     """Traffic continues after kill -9, and the next process only has to recreate the DNS sockets."""
     _stack(lab, net)
@@ -157,6 +158,7 @@ def _uplink(lab: Lab) -> str:
     return next(name for name in _links(lab.node_path) if name.startswith("orn-"))
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("name", BREAKAGES)
 def test_manual_changes_are_repaired_and_counted(lab: Lab, net: NetworkClient, name: str) -> None:
     """One pass restores and counts any deleted kernel object, and the next pass finds nothing."""
@@ -173,6 +175,7 @@ def test_manual_changes_are_repaired_and_counted(lab: Lab, net: NetworkClient, n
     _check_stack(lab)
 
 
+@pytest.mark.promise
 def test_lost_namespaces_are_recreated_at_startup(lab: Lab, net: NetworkClient) -> None:
     """Namespaces that were lost while the process was down are recreated when it starts."""
     _stack(lab, net)
@@ -187,6 +190,7 @@ def test_lost_namespaces_are_recreated_at_startup(lab: Lab, net: NetworkClient) 
         assert addresses(resolve(lab.task_path("client"), "web")) == ["10.0.1.2"]
 
 
+@pytest.mark.promise
 def test_attach_and_detach_leak_nothing(lab: Lab, net: NetworkClient) -> None:
     """Attaching and detaching 100 tasks leaves no link, route, mount or journal entry behind."""
     net.network_set(FRONT)
@@ -205,6 +209,7 @@ def test_attach_and_detach_leak_nothing(lab: Lab, net: NetworkClient) -> None:
     ]
 
 
+@pytest.mark.promise
 def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None:
     """A new task is reachable at a released address, even while the old task's namespace lingers."""
     net.network_set(FRONT)
@@ -216,6 +221,7 @@ def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None
         net.detach(f"web{number}")
 
 
+@pytest.mark.promise
 def test_shutdown_removes_every_trace(lab: Lab, net: NetworkClient) -> None:
     """Shutdown with ``remove`` restores the node's original links, tables, mounts and files."""
     _stack(lab, net)
@@ -229,6 +235,7 @@ def test_shutdown_removes_every_trace(lab: Lab, net: NetworkClient) -> None:
     assert {path.name for path in lab.root.iterdir()} <= {"resolv.conf", "netd.log", "netd.lock"}
 
 
+@pytest.mark.promise
 def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> None:
     """Rules in chain "user" apply to task traffic and survive repairs and restarts."""
     _stack(lab, net)
@@ -249,6 +256,7 @@ def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> N
             call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)
 
 
+@pytest.mark.promise
 def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: NetworkClient) -> None:
     """The status names any foreign chain whose policy drops forwarded packets."""
     assert net.status()["notes"]["firewall"] == []
@@ -261,6 +269,7 @@ def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: Netw
     assert "chain f of table ip other drops forwarded packets" in warning
 
 
+@pytest.mark.promise
 def test_one_process_per_node_and_directory(lab: Lab, net: NetworkClient) -> None:
     """A second process for the same node or directory refuses to start and explains why.
 
@@ -280,6 +289,7 @@ def test_one_process_per_node_and_directory(lab: Lab, net: NetworkClient) -> Non
     assert "in this network namespace" in again.stderr
 
 
+@pytest.mark.promise
 def test_keeper_holds_sockets_across_a_restart(lab: Lab) -> None:
     """With a keeper, the next process serves queries and connections that arrived during the restart."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -308,6 +318,7 @@ def test_keeper_holds_sockets_across_a_restart(lab: Lab) -> None:
     keeper.close()
 
 
+@pytest.mark.promise
 def test_process_is_not_restarted_after_removing_everything(lab: Lab) -> None:
     """A restarted process would recreate the firewall table and namespaces of a node that has left its cluster."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -364,6 +375,7 @@ class _Keeper:
             os.close(fd)
 
 
+@pytest.mark.promise
 def test_bad_requests_are_refused_and_change_nothing(lab: Lab, net: NetworkClient) -> None:
     """Each invalid request gets the right kind of error, which names the cause, and has no effect."""
     net.network_set(FRONT)
@@ -398,6 +410,7 @@ def _task(task_id: str, network_id: str, address: str) -> dict[str, object]:
     return {"task_id": task_id, "networks": [{"network_id": network_id, "address": address}]}
 
 
+@pytest.mark.promise
 def test_a_removed_network_leaves_no_namespace(lab: Lab, net: NetworkClient) -> None:
     """Removing a network unmounts its router's namespace."""
     net.network_set(FRONT)

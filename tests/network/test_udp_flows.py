@@ -20,6 +20,8 @@ from orch_network.protocol import Endpoint, PublishedPort, Service, Task, TaskAd
 from orch_network.store import DesiredStateStore
 from process_state import in_network_namespace
 
+pytestmark = pytest.mark.promise
+
 NODE6, CLIENT6 = "2001:db8::1", "2001:db8::2"
 NETWORKS = (
     replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1"),
@@ -188,7 +190,6 @@ def test_other_flows_are_neither_parsed_nor_deleted(lab: Lab, net: NetworkClient
     assert sorted(socket.inet_ntoa(flow.destination) for flow, _ in seen) == [lab.NODE_ADDRESS, lab.CLIENT_ADDRESS]
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize("ends", [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), (NODE6, CLIENT6)], ids=["ipv4", "ipv6"])
 @pytest.mark.parametrize(("kind", "kept"), [("administrators", (123, 514, 51820)), ("team", ()), ("isolated", ())])
 def test_a_task_gets_no_datagrams_of_others(
@@ -222,7 +223,6 @@ def test_a_task_gets_no_datagrams_of_others(
     assert net.reconcile() == []
 
 
-@pytest.mark.promise
 def test_a_confined_task_cannot_draw_a_published_port(lab: Lab, net: NetworkClient) -> None:
     """It makes the kernel choose source ports until one would be published."""
     published = range(32768, 65536, 100)
@@ -240,7 +240,6 @@ def test_a_confined_task_cannot_draw_a_published_port(lab: Lab, net: NetworkClie
     assert drawn.isdisjoint(published)
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize("ends", [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), (NODE6, CLIENT6)], ids=["ipv4", "ipv6"])
 @pytest.mark.parametrize(("confined", "port"), [(True, 51820), (False, 123)])
 def test_a_task_gives_way_to_a_server_of_the_host(
@@ -270,7 +269,6 @@ def test_a_task_gives_way_to_a_server_of_the_host(
     assert net.reconcile() == []
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize(
     "ends", [("127.0.0.1", Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), ("::1", NODE6, CLIENT6)], ids=["ipv4", "ipv6"]
 )
@@ -300,7 +298,6 @@ def test_a_port_gives_no_right_to_its_number_at_another_address(
         assert (client.recvfrom(1)[1][1] == 5060) == (other == "nobody")
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize("peer", [Lab.CLIENT_ADDRESS, CLIENT6], ids=["ipv4", "ipv6"])
 def test_publishing_a_port_takes_no_flow_of_another_network(lab: Lab, net: NetworkClient, peer: str) -> None:
     """Any team may publish the task's source port. The task leaves from it only once its own network does."""
@@ -321,7 +318,6 @@ def test_publishing_a_port_takes_no_flow_of_another_network(lab: Lab, net: Netwo
         assert server.recvfrom(1)[1][1] == 5060
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
 def test_tasks_connect_while_the_highest_ports_are_published(lab: Lab, net: NetworkClient, protocol: str) -> None:
     """A TURN server publishes them. A task that draws one as its source port needs a replacement from elsewhere."""
@@ -341,7 +337,6 @@ def test_tasks_connect_while_the_highest_ports_are_published(lab: Lab, net: Netw
     assert net.reconcile() == []
 
 
-@pytest.mark.promise
 def test_publishing_a_port_takes_no_flow_that_was_pushed_to_it(lab: Lab, net: NetworkClient) -> None:
     """A task's flow makes the kernel give the host's flow another source port, which a team may publish."""
     peer = (Lab.CLIENT_ADDRESS, 7000)

@@ -56,6 +56,7 @@ def _final_states(node: RuntimeNode) -> dict[str, ContainerState]:
     return states
 
 
+@pytest.mark.promise
 def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode) -> None:
     """Six supervisor crashes lose no container, exit code or output, and no container runs twice."""
     node = own_node
@@ -144,6 +145,7 @@ def test_keeper_and_supervisor_killed_in_each_others_restarts(own_node: RuntimeN
         assert set(node.output(name).splitlines()) <= {"said"}, f"{name}, seed {SEED}"
 
 
+@pytest.mark.promise
 def test_created_container_survives_the_supervisor(own_node: RuntimeNode) -> None:
     """A created container survives a supervisor crash and can be started afterwards."""
     plan = own_node.plan(["sh", "-c", "echo started; exit 6"])
@@ -157,6 +159,7 @@ def test_created_container_survives_the_supervisor(own_node: RuntimeNode) -> Non
     assert own_node.output(plan["id"]) == "started\n"
 
 
+@pytest.mark.promise
 def test_exit_while_the_supervisor_is_down(own_node: RuntimeNode) -> None:
     """Output and exit codes are preserved while no supervisor is running."""
     plan = own_node.plan(["sh", "-c", "trap 'echo last words; exit 21' USR1; echo ready; while :; do sleep 0.01; done"])
@@ -170,6 +173,7 @@ def test_exit_while_the_supervisor_is_down(own_node: RuntimeNode) -> None:
     assert own_node.output(plan["id"]) == "ready\nlast words\n"
 
 
+@pytest.mark.promise
 def test_keeper_killed(own_node: RuntimeNode) -> None:
     """Killing the keeper stops no container. A new keeper adopts them with their output and can stop them."""
     script = "trap 'echo bye; exit 33' USR1; i=0; while :; do i=$((i+1)); echo $i; sleep 0.02; done"
@@ -192,6 +196,7 @@ def test_keeper_killed(own_node: RuntimeNode) -> None:
     assert numbers == [str(number + 1) for number in range(len(numbers))]
 
 
+@pytest.mark.promise
 def test_exit_while_the_keeper_is_down(own_node: RuntimeNode) -> None:
     """On Linux 6.15, the exit code is recovered if a container exits while no keeper is running."""
     plans = [
@@ -222,6 +227,7 @@ def _kernel_reports_exits() -> bool:
     return tuple(int(part) for part in os.uname().release.split(".")[:2]) >= (6, 15)
 
 
+@pytest.mark.promise
 def test_a_keeper_starts_while_its_lock_is_probed(own_node: RuntimeNode) -> None:
     """The process that starts a keeper polls its lock, and may be preempted while it holds it."""
     own_node.kill_keeper()
@@ -232,6 +238,7 @@ def test_a_keeper_starts_while_its_lock_is_probed(own_node: RuntimeNode) -> None
     assert own_node.pids()["keeper"] == int((own_node.root / "keeper.lock").read_text())
 
 
+@pytest.mark.promise
 def test_second_keeper_exits(own_node: RuntimeNode) -> None:
     """Starting a second keeper for the same directory has no effect."""
     before = own_node.pids()
@@ -239,6 +246,7 @@ def test_second_keeper_exits(own_node: RuntimeNode) -> None:
     assert own_node.pids() == before
 
 
+@pytest.mark.promise
 def test_shutdown_is_refused_while_containers_run(own_node: RuntimeNode) -> None:
     """A shutdown that is not forced leaves running containers alone."""
     with own_node.client() as client:
@@ -248,6 +256,7 @@ def test_shutdown_is_refused_while_containers_run(own_node: RuntimeNode) -> None
         assert client.list()[0].status == "running"
 
 
+@pytest.mark.promise
 def test_managed_process_restarts_with_its_descriptors(own_node: RuntimeNode, tmp_path: Path) -> None:
     """A managed process is restarted when it dies and receives the descriptors that it stored."""
     own_node.stop()
@@ -267,6 +276,7 @@ def test_managed_process_restarts_with_its_descriptors(own_node: RuntimeNode, tm
     assert log.read_text().splitlines()[1].endswith("['pipe']")
 
 
+@pytest.mark.promise
 def test_burst(own_node: RuntimeNode) -> None:
     """Sixty containers can be started concurrently on one connection, and deleted concurrently."""
     with own_node.client() as client:
@@ -283,6 +293,7 @@ def _ids(client: RuntimeClient) -> list[str]:
     return [state.id for state in client.list()]
 
 
+@pytest.mark.promise
 def test_interpreter_cannot_be_overwritten(busybox_rootfs: Path, tmp_path: Path) -> None:
     """A descriptor for the runtime's executable cannot be reopened for writing, even after the process exits."""
     program = tmp_path / "program"

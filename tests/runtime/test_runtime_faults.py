@@ -17,6 +17,8 @@ from orch_runtime.supervisor.start_queue import MAX_IN_FLIGHT
 from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
+pytestmark = pytest.mark.promise
+
 
 @pytest.fixture
 def small_node(own_node: RuntimeNode) -> Iterator[RuntimeNode]:

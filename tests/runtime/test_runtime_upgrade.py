@@ -12,6 +12,8 @@ from orch_runtime import daemon
 from orch_runtime.supervisor.container import STATE_VERSION
 from runtime.runtime_node import RuntimeNode, wait_for
 
+pytestmark = pytest.mark.promise
+
 SCRIPT = "trap 'echo last; exit 23' USR1; echo first; while :; do sleep 0.02; done"
 
 

@@ -124,6 +124,7 @@ def simulate(
     run(whole())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("target", [CPU, REQUESTS])
 def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
     """It neither overshoots nor oscillates, a steady load writes nothing, and each change says why."""

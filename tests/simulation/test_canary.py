@@ -169,6 +169,7 @@ def test_the_share_and_the_counts_change_without_a_restart() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
     """That holds for a crash, a failed node and a drain, long after the progress deadline."""
@@ -215,6 +216,7 @@ def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("failure", ["start", "crash", "deadline"])
 def test_a_failing_canary_triggers_the_failure_action(failure: str, replicas: int) -> None:

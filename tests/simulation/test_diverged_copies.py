@@ -342,6 +342,7 @@ def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_i
     simulated(scenario)()
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(("name", "replicas"), [("data", 1), ("side", 1), ("data", 0)])
 def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
     """The target must suit all members, also one without a volume."""

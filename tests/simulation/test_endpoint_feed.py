@@ -150,6 +150,7 @@ def check(rig: Rig, node: Reader) -> None:
     assert assigned.peers == (peers if needs_peers else {})
 
 
+@pytest.mark.promise
 @settings(max_examples=settings().max_examples // 2, deadline=None)
 @given(
     steps=st.lists(st.tuples(st.sampled_from(STEPS.split()), st.integers(0, 2), st.integers(0, 11)), min_size=25),

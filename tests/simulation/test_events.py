@@ -234,6 +234,7 @@ def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("team", "wanted", "flood"),
     [

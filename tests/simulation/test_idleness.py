@@ -136,6 +136,7 @@ def test_a_request_that_races_with_the_write_wakes_the_service() -> None:
     simulate(scenario)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("change", ["deploy", "scale", "restart", "no idle_after"])
 def test_a_change_wakes_the_service(change: str) -> None:
     """The wait for the change ends with running tasks."""

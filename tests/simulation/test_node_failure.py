@@ -208,6 +208,7 @@ def test_disconnect_grace_survives_leader_change() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_the_loss_of_all_managers_moves_nothing() -> None:
     """The same tasks are still running after ten minutes without a manager."""
 
@@ -226,6 +227,7 @@ def test_the_loss_of_all_managers_moves_nothing() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_leader_adopts_offline_replacements() -> None:
     """Agents restart crashed tasks without a manager, and the next leader adopts the replacements."""
 
@@ -253,6 +255,7 @@ def test_leader_adopts_offline_replacements() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_offline_replacement_stops_if_slot_moved() -> None:
     """If the leader has also replaced a partitioned node's tasks, each slot ends up with one task."""
 
@@ -272,6 +275,7 @@ def test_offline_replacement_stops_if_slot_moved() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_offline_replacement_within_grace_is_kept() -> None:
     """Tasks that a node restarted during the disconnect grace period keep their slots."""
 

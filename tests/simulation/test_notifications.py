@@ -80,6 +80,7 @@ def test_a_power_cut_reaches_only_the_stacks_that_it_hurts() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orch_proto.defaults.NOTIFY_RETRY_MS", 60_000)
 

@@ -68,6 +68,7 @@ def test_the_plan_of_a_scale_comes_true(replicas: int) -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("settings", ["", START_FIRST, LARGE, LARGE + START_FIRST, GLOBAL])
 def test_the_plans_of_a_drain_and_of_its_end_come_true(settings: str) -> None:
     async def scenario() -> None:

@@ -91,6 +91,7 @@ async def test_whose_failure_replaces_whom(cluster: PodCluster) -> None:
         assert {name for name in names if cluster.ids(name) != before[name]} == replaced
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("updated", ["app", "vpn", "app vpn"])
 @pytest.mark.parametrize(("order", "memory_mib", "fewest"), [("STOP", 0, 2), ("START", 0, 3), ("START", 400, 2)])
 def test_updates_take_one_pod_after_another(updated: str, order: str, memory_mib: int, fewest: int) -> None:

@@ -121,6 +121,7 @@ def test_an_update_can_be_paused_and_resumed() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_a_version_without_replicas_has_not_run() -> None:
     """It was deployed while the service was scaled to 0 for maintenance, and fails once it has tasks."""
 

@@ -250,6 +250,7 @@ def test_a_step_back_repeats_no_due_time(is_changed: bool) -> None:  # noqa: FBT
     run(main())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(("back_h", "outages"), [(40, 0), (24 * 365, 0), (100, 20)])
 def test_a_long_step_back_repeats_no_due_time(back_h: int, outages: int) -> None:
     """Nor does the step that undoes it. The runs that are left out are reported, and then the schedule goes on."""

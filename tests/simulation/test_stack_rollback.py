@@ -55,6 +55,7 @@ def with_worker(spec: StackSpec, version: str) -> StackSpec:
     return spec
 
 
+@pytest.mark.promise
 def test_the_leader_records_each_outcome() -> None:
     """No client waits here, and the leader changes in the middle of a deploy."""
 
@@ -154,6 +155,7 @@ def test_a_rollback_brings_back_what_was_pruned() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_scaling_and_labels_neither_use_up_the_step_nor_are_undone() -> None:
     """Not even if they fill the whole history. A count that came with the release is undone with it."""
 
@@ -193,6 +195,7 @@ def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() ->
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("by_deploy", [False, True])
 def test_a_program_that_only_had_no_replicas_is_not_restored(*, by_deploy: bool) -> None:
     """It was deployed during maintenance, and fails once it is scaled up."""

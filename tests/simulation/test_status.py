@@ -47,6 +47,7 @@ def test_ordinary_progress_is_no_problem() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_a_crash_loop_is_one_steady_problem() -> None:
     """Neither its key nor its severity changes while the tasks briefly run, and it ends when they stay up."""
 

@@ -41,6 +41,7 @@ def counted_by_docker(cluster: Cluster) -> int:
     return sum(task["DesiredState"] == task["Status"]["State"] == "running" for task in tasks)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("how", ["scale", "fewer", "stop-first", "start-first", "restart", "prune", "rm", "stack rm"])
 def test_a_wait_ends_when_the_old_programs_have_exited(how: str) -> None:
     """Whatever ends a program waits for it, however long it takes to stop."""

@@ -83,6 +83,7 @@ def test_exit_of_the_leader_is_followed_by_an_early_election(voters: int) -> Non
     assert early >= 38
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("voters", [2, 3, 4, 5])
 def test_false_reports_to_a_minority_never_change_the_term(voters: int) -> None:
     """Followers that are too few for a quorum cannot depose the leader, however often they suspect it."""

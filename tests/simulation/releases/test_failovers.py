@@ -151,6 +151,7 @@ async def test_a_failover_is_a_move_if_the_node_answers(world: World) -> None:
     assert not old.disk
 
 
+@pytest.mark.promise
 @in_world
 async def test_nothing_deletes_a_diverged_copy(world: World) -> None:
     """Nothing fails back either. A failover onto its node keeps it under another name."""
@@ -310,6 +311,7 @@ async def test_an_outdated_record_gives_way_to_the_snapshot_that_is_there(world:
     assert serves(new)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("meanwhile", [None, ops.ChangeLeader(), ops.FailOver(), ops.Deploy(hurry=True)], ids=str)
 def test_a_partition_ends_with_one_side_serving(meanwhile: ops.Operation | None) -> None:
     """The pod fails over once its lease has ended, and the rows of the old side stay in diverged copies."""

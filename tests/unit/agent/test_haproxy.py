@@ -23,6 +23,7 @@ from polling import until
 from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, certificate_pem, read_head, route, with_rig
 
 
+@pytest.mark.promise
 @with_rig()
 async def test_routing(rig: Rig) -> None:
     """The longest prefix of whole segments wins, and a wildcard covers one label of hosts that have no route."""
@@ -93,6 +94,7 @@ async def test_forwarded_headers_and_settings(rig: Rig) -> None:
     assert await rig.worker() == worker
 
 
+@pytest.mark.promise
 @with_rig()
 async def test_certificates(rig: Rig) -> None:
     """A certificate serves only its host. One that HAProxy refuses harms nothing, not even a restart."""
@@ -115,6 +117,7 @@ async def test_certificates(rig: Rig) -> None:
         await rig.connect("c.test")
 
 
+@pytest.mark.promise
 @with_rig()
 async def test_what_browsers_send(rig: Rig) -> None:
     """A login's cookies fit, and a host may end in a dot, also for a process that starts from the files."""
@@ -232,6 +235,7 @@ async def test_a_service_with_too_many_targets(rig: Rig) -> None:
     await until(lambda: rig.targets["big"] == {("b", 80)})
 
 
+@pytest.mark.promise
 @with_rig()
 async def test_silent_node(rig: Rig) -> None:
     """Open requests to a task on a silent node go on. It gets new ones only while no other task exists."""
@@ -301,6 +305,7 @@ async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
     assert answer.headers.get("asked-for") in (None, "foo")  # HAProxy 3.0 removes only that protocol
 
 
+@pytest.mark.promise
 @with_rig(local_clients=("198.51.100.0/24",))
 async def test_private_names_answer_only_their_clients(rig: Rig) -> None:
     """A trusted proxy stands in for the clients. What a CDN's own header says is replaced with the checked address."""

@@ -74,6 +74,7 @@ async def test_a_failed_first_reload_starts_afresh(rig: Rig) -> None:
     assert rig.ingress.serves(question)
 
 
+@pytest.mark.promise
 @with_rig()
 async def test_life_cycle(rig: Rig) -> None:
     """HAProxy runs without privileges, and only while there is a route. Its last requests finish."""

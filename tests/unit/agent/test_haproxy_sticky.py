@@ -31,6 +31,7 @@ async def reached(rig: Rig, cookie: str, url: str = "shop.test/") -> set[str]:
     return {(await rig.ask(url, {"Cookie": cookie})).seen["task"] for _ in range(6)}
 
 
+@pytest.mark.promise
 @with_rig()
 async def test_a_client_stays_with_its_task(rig: Rig) -> None:
     """The routes of a service share a cookie, and another service on the host has its own."""

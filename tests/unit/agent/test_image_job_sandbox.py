@@ -42,6 +42,7 @@ process._child(settings.encode(), socket.socket(fileno=0), is_overloaded=False)
 """
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("kind", ["job", "build"])
 def test_worker_reaches_only_the_image_store(tmp_path: Path, kind: str) -> None:
     """A worker writes only to the store and cannot read state or secrets, even below a directory that it may read."""

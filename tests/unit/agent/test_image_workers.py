@@ -22,6 +22,7 @@ async def _until_it_has_children(process: asyncio.subprocess.Process, *, expecte
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.promise
 def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
     """Jobs are forked from one process, which is restarted if it dies and exits when the pool is closed."""
 

@@ -53,6 +53,7 @@ def watches() -> list[int]:
     return [Path("/proc/self/fdinfo", each.name).read_text().count("inotify wd") for each in links]
 
 
+@pytest.mark.promise
 def test_a_thousand_silent_logs_cost_nothing(tmp_path: Path) -> None:
     """They share one instance and have no timer, even before their files exist. A write wakes only its followers."""
     paths = [tmp_path / str(number) / "log" for number in range(1000)]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from orch_agent.logs.log_files import LogReader, log_files
 from orch_agent.logs.log_reader import stream_records
 from orch_agent.logs.log_records import parse_record
@@ -156,6 +158,7 @@ def test_tail_counts_a_huge_line_once(tmp_path: Path) -> None:
     assert b"".join(record.line for record in read_records(path, options(tail_lines=1))) == b"x" * 16384 * 150 + b"\n"
 
 
+@pytest.mark.promise
 def test_the_number_of_lines_is_not_limited(tmp_path: Path) -> None:
     """Without `--tail`, no line of a long log is left out."""
     path = tmp_path / "log"

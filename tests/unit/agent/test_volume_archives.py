@@ -242,6 +242,7 @@ def test_the_helper_cannot_take_the_memory_of_tasks(tmp_path: Path) -> None:
     asyncio.run(pack())
 
 
+@pytest.mark.promise
 def test_memory_does_not_grow_with_the_number_of_files(tmp_path: Path) -> None:
     """Neither side remembers the files or directories that it has passed."""
 

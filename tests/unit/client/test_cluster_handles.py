@@ -135,6 +135,7 @@ def test_following_events_and_the_audit_log_ends_at_the_time_limit(tmp_path: Pat
     with_client(tmp_path, scenario)
 
 
+@pytest.mark.promise
 def test_a_backup_can_go_into_a_pipe(tmp_path: Path) -> None:
     """The command writes into a named pipe instead of replacing it, so that a backup can be encrypted on the way."""
     os.mkfifo(pipe := tmp_path / "pipe")

@@ -13,6 +13,7 @@ def chain(length: int, body: str) -> str:
     return "\n".join(["services:", *lines, f"  s{length}: {{image: a}}"])
 
 
+@pytest.mark.promise
 def test_long_chains_load() -> None:
     """Chains of extends and depends_on may be longer than Python's recursion limit."""
     spec = load(chain(1200, "extends: NEXT, depends_on: !override [NEXT]")).spec

@@ -236,6 +236,7 @@ async def test_a_limited_role_learns_that_etcd_is_full(with_users: EtcdCluster) 
 # ---- sealing -------------------------------------------------------------------------------------
 
 
+@pytest.mark.promise
 @running
 async def test_etcd_holds_no_clear_text(on_own: EtcdCluster) -> None:
     """Neither etcd's database nor its write-ahead log contains a command, a snapshot, a member or the sealing key."""

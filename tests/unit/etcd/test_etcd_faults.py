@@ -45,6 +45,7 @@ async def keep_writing(cluster: EtcdCluster, writes: dict[bytes, asyncio.Task[Ap
 # ---- late and lost messages ----------------------------------------------------------------------
 
 
+@pytest.mark.promise
 @running
 async def test_an_answer_that_comes_after_another_leader_applies_nothing_twice(cluster: EtcdCluster) -> None:
     """The late answer: a write is done, but another member leads before its caller hears of it."""
@@ -60,6 +61,7 @@ async def test_an_answer_that_comes_after_another_leader_applies_nothing_twice(c
     assert await cluster.agree() == [b"late", b"after"]
 
 
+@pytest.mark.promise
 @running
 async def test_an_answer_that_comes_after_following_applies_nothing_twice(
     cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch
@@ -86,6 +88,7 @@ async def test_an_answer_that_comes_after_following_applies_nothing_twice(
     assert await cluster.agree() == [b"late", b"after"]
 
 
+@pytest.mark.promise
 @running
 async def test_a_write_that_arrives_after_an_election_is_refused(cluster: EtcdCluster) -> None:
     """A write that was held on its way cannot lengthen the log of the next leader."""
@@ -102,6 +105,7 @@ async def test_a_write_that_arrives_after_an_election_is_refused(cluster: EtcdCl
     assert await cluster.agree() == [b"after"]
 
 
+@pytest.mark.promise
 @running
 async def test_a_write_whose_answer_is_lost_is_acknowledged(cluster: EtcdCluster) -> None:
     """The repeated request fails, but the leader finds its record and goes on leading."""
@@ -115,6 +119,7 @@ async def test_a_write_whose_answer_is_lost_is_acknowledged(cluster: EtcdCluster
     assert await cluster.agree() == [b"once", b"next"]
 
 
+@pytest.mark.promise
 @running
 async def test_a_snapshot_that_arrives_late_does_not_damage_the_next(
     cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch
@@ -169,6 +174,7 @@ async def test_connections_that_break_double_and_lose_nothing(cluster: EtcdClust
 # ---- following -----------------------------------------------------------------------------------
 
 
+@pytest.mark.promise
 @running
 @pytest.mark.parametrize("is_trimmed", [False, True])
 async def test_a_follower_that_was_cut_off_misses_nothing_though_others_compact(
@@ -193,6 +199,7 @@ async def test_a_follower_that_was_cut_off_misses_nothing_though_others_compact(
     await until(lambda: cluster.machines[2].commands[-1] == b"last")
 
 
+@pytest.mark.promise
 @running
 async def test_a_record_that_is_written_before_the_watch_starts_is_not_missed(
     cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch
@@ -218,6 +225,7 @@ async def test_a_record_that_is_written_before_the_watch_starts_is_not_missed(
 # ---- leases and elections ------------------------------------------------------------------------
 
 
+@pytest.mark.promise
 @running
 async def test_a_leader_that_is_cut_off_stops_leading_by_its_own_clock(cluster: EtcdCluster) -> None:
     """Leases: a leader that hears nothing steps down, and is replaced when its lease expires in etcd."""
@@ -238,6 +246,7 @@ async def test_a_leader_that_is_cut_off_stops_leading_by_its_own_clock(cluster: 
     await check_outcomes(cluster, writes)
 
 
+@pytest.mark.promise
 @running
 async def test_a_lease_that_etcd_revokes_costs_only_an_election(cluster: EtcdCluster) -> None:
     """Leases: etcd has been known to revoke living ones. No write is lost, and their holders get new ones."""
@@ -256,6 +265,7 @@ async def test_a_lease_that_etcd_revokes_costs_only_an_election(cluster: EtcdClu
     await until(lambda: leader.status().peers[0].reachable)
 
 
+@pytest.mark.promise
 @running
 async def test_a_restarted_leader_does_not_wait_for_its_former_lease(cluster: EtcdCluster) -> None:
     """A leader that ended without giving up its lease leads again as soon as it is back."""
@@ -292,6 +302,7 @@ async def test_a_paused_leader_writes_nothing_when_it_continues(cluster: EtcdClu
     assert {line.strip() for line in lines if line.startswith(b"child")} <= set(commands)
 
 
+@pytest.mark.promise
 @running
 async def test_a_leader_that_does_not_listen_yet_is_left_alone(cluster: EtcdCluster) -> None:
     """A leader leads before it listens: refused connections only count after one that was accepted in its term."""
@@ -311,6 +322,7 @@ async def test_a_leader_that_does_not_listen_yet_is_left_alone(cluster: EtcdClus
     assert (await cluster.leader()).status().member_id == 2
 
 
+@pytest.mark.promise
 @running
 async def test_a_learner_that_is_made_the_leader_gives_way(cluster: EtcdCluster) -> None:
     """A transfer can cross the demotion of its target, which must not keep the voters from leading."""
@@ -323,6 +335,7 @@ async def test_a_learner_that_is_made_the_leader_gives_way(cluster: EtcdCluster)
     await propose(await cluster.leader(), b"next")
 
 
+@pytest.mark.promise
 @running
 @pytest.mark.usefixtures("impatient")
 async def test_a_leader_that_cannot_use_its_files_gives_way(cluster: EtcdCluster) -> None:
@@ -343,6 +356,7 @@ async def test_a_leader_that_cannot_use_its_files_gives_way(cluster: EtcdCluster
 # ---- closing connections -------------------------------------------------------------------------
 
 
+@pytest.mark.promise
 @running
 @pytest.mark.usefixtures("impatient")
 async def test_endpoints_change_under_writes(cluster: EtcdCluster) -> None:
@@ -359,6 +373,7 @@ async def test_endpoints_change_under_writes(cluster: EtcdCluster) -> None:
     assert len(cluster.machines[1].commands) == len(writes)
 
 
+@pytest.mark.promise
 @running
 async def test_endpoints_change_during_a_measurement(cluster: EtcdCluster) -> None:
     """Python's gRPC refuses calls on a channel that is closing, and a measurement makes several."""
@@ -373,6 +388,7 @@ async def test_endpoints_change_during_a_measurement(cluster: EtcdCluster) -> No
     await measuring
 
 
+@pytest.mark.promise
 @running
 async def test_stopping_does_not_cancel_the_callers(cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python's gRPC: those who wait for etcd when the engine stops get an error, and are not cancelled."""
@@ -393,6 +409,7 @@ async def test_stopping_does_not_cancel_the_callers(cluster: EtcdCluster, monkey
 # ---- etcd's members ------------------------------------------------------------------------------
 
 
+@pytest.mark.promise
 @running
 async def test_a_member_that_accepts_connections_but_does_not_answer_is_left(on_three: EtcdCluster) -> None:
     """Writes and watches move to the next endpoint, and the leader stays."""
@@ -442,6 +459,7 @@ async def test_the_loss_of_any_member_of_etcd_loses_nothing(on_three: EtcdCluste
     await check_outcomes(cluster, writes)
 
 
+@pytest.mark.promise
 @running
 @pytest.mark.usefixtures("impatient")
 async def test_managers_outlast_etcd(on_own: EtcdCluster) -> None:

@@ -20,7 +20,7 @@ from polling import until
 from unit.consensus.clusters import propose, running
 from unit.etcd.etcd_cluster import EtcdCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("impatient")]
+pytestmark = [pytest.mark.promise, pytest.mark.slow, pytest.mark.usefixtures("impatient")]
 
 
 @running

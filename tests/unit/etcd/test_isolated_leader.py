@@ -13,7 +13,7 @@ from polling import until
 from unit.consensus.clusters import TIMEOUT_S, member, running
 from unit.etcd.etcd_cluster import EtcdCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -59,6 +59,7 @@ async def test_the_largest_batch_fits_into_a_request(tmp_path: Path, etcd: EtcdS
             await cluster.put({b"/too-large": bytes(3 * MIB // 2)})
 
 
+@pytest.mark.promise
 @running
 @pytest.mark.usefixtures("impatient")
 async def test_a_full_etcd_does_not_take_the_managers_with_it(on_own: EtcdCluster) -> None:
@@ -82,6 +83,7 @@ async def test_a_full_etcd_does_not_take_the_managers_with_it(on_own: EtcdCluste
     await until(lambda: not any(engine.status().problem for engine in cluster.engines.values()))
 
 
+@pytest.mark.promise
 @running
 async def test_writes_that_fill_etcd_take_effect_as_their_callers_were_told(on_own: EtcdCluster) -> None:
     """A full etcd: the state itself outgrows the quota, and snapshots fail too. A higher quota brings it back."""

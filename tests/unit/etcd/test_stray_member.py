@@ -38,6 +38,7 @@ async def test_managers_stay_with_most_endpoints(on_own: EtcdCluster, *, has_old
         assert await cluster.agree() == [b"first", b"second", b"third", b"fourth"]
 
 
+@pytest.mark.promise
 @running
 async def test_the_alarm_about_corruption_is_reported(on_own: EtcdCluster) -> None:
     """Reads still succeed, so an idle cluster would look healthy until its next write."""

@@ -100,6 +100,7 @@ def test_messages_and_statuses_arrive(server: Peer) -> None:
     run(server, scenario)
 
 
+@pytest.mark.promise
 def test_a_call_that_nobody_reads_holds_little_and_blocks_no_other(server: Peer, sent: list[int]) -> None:
     """It goes on when it is read again."""
 

@@ -61,6 +61,7 @@ async def _stack_names(page: ClientWebSocketResponse) -> set[str]:
     return {row["name"] for row in message["data"]["stacks"].values()}
 
 
+@pytest.mark.promise
 def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
     """A deployer never shares the feed of somebody who sees more."""
 
@@ -103,6 +104,7 @@ def test_a_slow_reader_gets_the_state_again_instead_of_a_queue(tmp_path: Path) -
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_page_cannot_exhaust_or_confuse_the_gateway(tmp_path: Path) -> None:
     """Unknown calls and too many calls get errors. A malformed message ends the connection."""
 
@@ -150,6 +152,7 @@ def test_a_page_is_told_when_its_manager_has_no_quorum(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_page_is_stale_while_its_events_do_not_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It recovers even if there are no events."""
     monkeypatch.setattr("orch_gateway.web.feed.EVENT_LEVEL_CHANGE", "broken")
@@ -163,6 +166,7 @@ def test_a_page_is_stale_while_its_events_do_not_arrive(tmp_path: Path, monkeypa
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_users_pages_share_a_limit_on_what_they_make_the_gateway_hold(tmp_path: Path) -> None:
     """Arguments and unread input count until their call ends."""
 
@@ -186,6 +190,7 @@ def test_a_users_pages_share_a_limit_on_what_they_make_the_gateway_hold(tmp_path
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_page_is_stale_while_its_rows_cannot_be_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also a page that opens meanwhile, and gets the last rows."""
 

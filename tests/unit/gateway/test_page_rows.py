@@ -52,6 +52,7 @@ def _opened(snapshot: Snapshot) -> Any:
     return json.loads(json.dumps(rows.everything()))
 
 
+@pytest.mark.promise
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.lists(st.tuples(_OBJECTS, st.sampled_from([False, False, True])), max_size=6), max_size=6))
 def test_changes_add_up_to_the_later_state(batches: list[list[tuple[Any, bool]]]) -> None:

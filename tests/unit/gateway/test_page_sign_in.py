@@ -100,6 +100,7 @@ async def code_of(context: Context, user: str = "") -> str:
         return await client.page.issue_code(user)
 
 
+@pytest.mark.promise
 def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
     """A code gives its user's rights and no more, works once, and all of it is audited under that user's name."""
 

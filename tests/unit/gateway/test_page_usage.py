@@ -59,6 +59,7 @@ async def serving(directory: Path) -> AsyncIterator[Pages]:
             yield Pages(cluster, client, feed)
 
 
+@pytest.mark.promise
 def test_pages_share_their_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Twenty pages cause one call to each node. A chart has the task that failed, and only ten slots."""
     monkeypatch.setattr(usage, "_FIRST_WAIT_MS", 5000)
@@ -92,6 +93,7 @@ def test_pages_share_their_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_slow_or_lying_node_affects_only_itself(tmp_path: Path) -> None:
     """The others' figures arrive. A node cannot speak for their tasks, or send what is not a number."""
 

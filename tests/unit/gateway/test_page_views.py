@@ -73,6 +73,7 @@ async def lines_until(answers: Answers, last: str) -> list[dict[str, Any]]:
     return lines
 
 
+@pytest.mark.promise
 def test_logs_are_cut_and_counted(tmp_path: Path) -> None:
     """A line of 10 MB becomes one short line. Of a flood, every line is either sent or counted, in order."""
 
@@ -118,6 +119,7 @@ def test_volumes_come_from_the_record_first_and_outlast_their_node(tmp_path: Pat
     check(tmp_path, scenario)
 
 
+@pytest.mark.promise
 def test_events_are_paged_and_followed(tmp_path: Path) -> None:
     """The newest events come first if asked for, older ones on demand, and a new failure by itself."""
 
@@ -135,6 +137,7 @@ def test_events_are_paged_and_followed(tmp_path: Path) -> None:
     check(tmp_path, scenario)
 
 
+@pytest.mark.promise
 def test_a_deployer_sees_nothing_of_other_stacks(tmp_path: Path) -> None:
     """That holds while another user's page shares its listing of volumes."""
 

@@ -212,6 +212,7 @@ def test_killed_load_leaves_no_partial_layer(tmp_path: Path) -> None:
     assert store.load(archive)[0].references == ("web:1",)
 
 
+@pytest.mark.promise
 def test_concurrent_loads(tmp_path: Path) -> None:
     """Processes that load the same archive concurrently all succeed and create one image."""
     archive = tmp_path / "archive.tar"

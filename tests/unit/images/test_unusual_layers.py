@@ -146,6 +146,7 @@ _ENTRIES = st.one_of(
 )
 
 
+@pytest.mark.promise
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(_ENTRIES, max_size=5), min_size=2, max_size=3))
 def test_random_stacks(tmp_path_factory: pytest.TempPathFactory, layers: list[list[Entry]]) -> None:

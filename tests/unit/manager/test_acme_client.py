@@ -203,6 +203,7 @@ def test_the_cas_renewal_window_is_passed_on(ca: Authority) -> None:
     assert round(outcome.retry_after_ms / 3_600_000) == 2
 
 
+@pytest.mark.promise
 def test_a_node_that_answers_for_ever_does_not_stall_the_order(ca: Authority) -> None:
     done = threading.Event()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -96,6 +97,7 @@ _SOUP = st.lists(
 )
 
 
+@pytest.mark.promise
 @settings(deadline=None, max_examples=300)
 @given(_SOUP)
 def test_converges_to_one_task_per_node(initial_tasks: list[tuple[str, int, int, int]]) -> None:

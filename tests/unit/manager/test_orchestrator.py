@@ -81,6 +81,7 @@ _SOUP = st.lists(
 )
 
 
+@pytest.mark.promise
 @settings(deadline=None, max_examples=300)
 @given(_SOUP, st.integers(0, 6))
 def test_converges_to_replica_count(initial_tasks: list[tuple[int, int, int, str, int]], replicas: int) -> None:

@@ -40,6 +40,7 @@ async def drain(stream: Any) -> list[Any]:
         return [message async for message in stream]
 
 
+@pytest.mark.promise
 def test_a_deployer_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
     """Allowances, objects, changes, logs and commands are available to the stack's owner only."""
 
@@ -90,6 +91,7 @@ def test_a_deployer_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
+@pytest.mark.promise
 def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
     """A right and a wrong guess give the same plan, no digest is shown, and nodes open no port or connection."""
 

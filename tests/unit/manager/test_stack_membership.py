@@ -62,6 +62,7 @@ class DeployerClient:
         return stack
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_a_deployer_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
     """Labelled objects form a stack with history. Refused requests leave no trace, and removal frees names at once."""
@@ -101,6 +102,7 @@ def test_a_deployer_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_concurrent_requests_form_one_version(tmp_path: Path) -> None:
     """Docker's client creates services in parallel. All write the stack, so the store runs some of them twice."""

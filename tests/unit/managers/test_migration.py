@@ -96,6 +96,7 @@ async def writing(nodes: list[ManagerNode]) -> AsyncIterator[tuple[set[str], lis
         stop.set()
 
 
+@pytest.mark.promise
 def test_one_manager_there_and_back(tmp_path: Path, etcd: EtcdServer) -> None:
     """The state and the audit log are kept, the old data is removed, and a copy of it refuses to start."""
 

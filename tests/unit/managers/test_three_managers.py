@@ -59,6 +59,7 @@ def test_managers_without_a_quorum_count_who_is_lost(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
     """After kill -9 of the leader, the next write through any manager succeeds without a client retry."""
 
@@ -202,6 +203,7 @@ async def _written(node: ManagerNode, name: str) -> bool:
     return True
 
 
+@pytest.mark.promise
 def test_workers_learn_of_changes_without_a_heartbeat(tmp_path: Path) -> None:
     """The managers and the period are pushed. A worker whose only known manager dies must know the others by then."""
 

@@ -163,6 +163,7 @@ def small_log() -> tuple[SimulatedDisk, Path, list[Entry], list[int]]:
     return disk, path, entries, ends
 
 
+@pytest.mark.promise
 def test_truncation_recovers_exact_prefix() -> None:
     """If the last segment is truncated or zeroed at any offset, exactly the earlier records survive."""
     disk, path, entries, ends = small_log()

@@ -95,6 +95,7 @@ def follower_segment() -> tuple[SimulatedDisk, Path, FollowerWriter]:
     return disk, DIRECTORY / names[0], writer
 
 
+@pytest.mark.promise
 def test_truncated_follower_log_is_consistent() -> None:
     """A follower's log truncated at any offset recovers to the state after some append."""
     disk, path, writer = follower_segment()

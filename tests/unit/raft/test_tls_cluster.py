@@ -75,6 +75,7 @@ class Cluster:
             await member.stop()
 
 
+@pytest.mark.promise
 def test_three_members_commit_over_tls(tmp_path: Path) -> None:
     """Commits, catching up from a snapshot and linearizable reads all work over TLS."""
 

@@ -266,6 +266,7 @@ def scramble(message: Any, rng: random.Random, share: float) -> None:
             setattr(message, field.name, value)
 
 
+@pytest.mark.promise
 @settings(max_examples=60, deadline=None)
 @given(st.integers(), st.sampled_from([0.05, 0.2, 0.6]))
 def test_no_objects_cause_an_exception(seed: int, share: float) -> None:

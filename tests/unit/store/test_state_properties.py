@@ -87,6 +87,7 @@ def contents(reader: State | PendingState) -> dict[tuple[str, str], bytes]:
     }
 
 
+@pytest.mark.promise
 @settings(max_examples=120, deadline=None)
 @given(st.lists(st.lists(st.lists(steps(), max_size=5), min_size=1, max_size=4), max_size=5))
 def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:

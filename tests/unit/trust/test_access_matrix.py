@@ -61,6 +61,7 @@ def node_calls() -> Iterator[tuple[str, Any, Callers]]:
     yield "SendToNode", control.SendToNodeRequest(start=control.SendToNodeStart()), Callers.NOBODY
 
 
+@pytest.mark.promise
 def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
     """Direct, forwarded and lowered callers get the same decision, and every denial is audited."""
 

@@ -29,6 +29,7 @@ def test_every_rpc_method_is_in_the_table() -> None:
     assert ours == set(contract.methods())
 
 
+@pytest.mark.promise
 def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path) -> None:
     """Over TLS and the Unix socket, every method allows the callers in the table and denies all others."""
 

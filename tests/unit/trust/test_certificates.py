@@ -178,6 +178,7 @@ def test_the_last_identity_from_each_earlier_root_is_kept(tmp_path: Path) -> Non
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.promise
 def test_readers_never_see_half_an_identity(tmp_path: Path) -> None:
     """Readers always get a consistent identity while it is being replaced repeatedly."""
     cluster = TestCluster()

@@ -50,6 +50,7 @@ async def user_command(manager: RealManager, *words: str) -> Any:
     return await orch("--host", f"unix://{manager.socket}", "cluster", "user", *words)
 
 
+@pytest.mark.promise
 def test_removal_ends_all_certificates_of_a_name_for_good(tmp_path: Path) -> None:
     """Idle streams and connections end, a proxy's calls fail too, and adding the name again revives nothing."""
 
@@ -110,6 +111,7 @@ def test_an_expired_user_is_forgotten(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
+@pytest.mark.promise
 def test_rotation_revokes_old_certificates_on_open_connections(tmp_path: Path) -> None:
     """Users and nodes of the old root are refused. A user who is added during the rotation stays valid."""
 
