@@ -16,7 +16,9 @@ import pytest
 from orch_agent.errors import TaskFailure
 from orch_consensus.engine import Member
 from orch_consensus.errors import ConsensusError, DatastoreError
+from orch_manager.standbys.groups import StandbyGroup, group_of
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, new_copy
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.dispatcher_pb2 import LeaseRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
@@ -421,3 +423,36 @@ async def test_a_renewal_of_many_copies_shares_the_event_loop(rig: LeaseRig) -> 
         assert find.call_count < 200
         assert len((await renewal).renewed) == 100
         assert find.call_count < 400
+
+
+@simulated
+async def test_a_failover_searches_its_group_in_a_thread(rig: LeaseRig) -> None:
+    """A team decides how long that takes, and every leader would stall until the node returns."""
+    in_thread = []
+
+    def search(reader: StoreReader, volume: str) -> StandbyGroup:
+        in_thread.append(rig.store._view.frozen is not None)
+        return group_of(reader, volume)
+
+    with patch("orch_manager.standbys.failovers.group_of", search):
+        rig.cut()
+        await asyncio.sleep(120)
+    assert rig.failed_over_s
+    assert set(in_thread) == {True}
+
+
+@simulated
+async def test_a_renewal_during_the_search_for_the_group_prevents_the_failover(rig: LeaseRig) -> None:
+    read = rig.store.read_in_thread
+
+    async def slow_read(owner: str, function: Callable[[], object]) -> object:
+        result = await read(owner, function)
+        if isinstance(result, StandbyGroup):
+            rig.connect()
+            await asyncio.sleep(10)
+        return result
+
+    with patch.object(rig.store, "read_in_thread", slow_read):
+        rig.cut()
+        await asyncio.sleep(200)
+    assert (rig.failed_over_s, rig.answers()) == (None, True)

@@ -10,7 +10,7 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.leases import Leases, has_failover
-from orch_manager.standbys.groups import StandbyGroup, group_of
+from orch_manager.standbys.groups import StandbyGroup, group_of, group_of_copies
 from orch_manager.state.backups import volumes_of_records
 from orch_manager.state.protection import has_enough_managers, has_standby, policies_of
 from orch_manager.state.task_states import node_is_up
@@ -117,10 +117,11 @@ class AutomaticFailovers:
         for copy in {copy.node_id: copy for copy in copies if not copy.is_leased}.values():
             self._leases.offer(copy)  # one prompt covers all copies of a node
         troubles = []
+        decided: dict[str, str] = {}
         for copy in copies:
             await asyncio.sleep(0)
             is_silent = copy.id in ended or (not copy.is_leased and not self._is_up(copy))
-            why = self._start_failover(copy, tasks) if is_silent else self._why_unleased(copy, now_s)
+            why = await self._start_failover(copy, tasks, decided) if is_silent else self._why_unleased(copy, now_s)
             if why:
                 trouble = FailoverTrouble(volume=copy.volume, node_id=copy.node_id, why=why, is_due=is_silent)
                 trouble.has_lease_ended = copy.id in ended
@@ -139,35 +140,43 @@ class AutomaticFailovers:
             return f"{node_name(self._store, copy.node_id)} has not set up its lease"
         return ""
 
-    def _start_failover(self, copy: VolumeCopy, tasks: TaskGroup) -> str:
-        """Starts the failover of a copy's group if it is due. Returns what stands in its way."""
+    async def _start_failover(self, copy: VolumeCopy, tasks: TaskGroup, decided: dict[str, str]) -> str:
+        """Starts the failover of a copy's group if it is due. Returns what stands in its way.
+
+        `decided` collects this round's reasons by volume, so that each group is searched once.
+        """
         if copy.volume in self._running or copy.hold.is_failover:
             return self._failures.get(copy.id, "")
-        group, why = self._decide(copy.volume)
-        if group is not None and self._running.isdisjoint(group.volumes):
-            self._running.update(group.volumes)
-            tasks.create_task(self._attempt(copy, group), name="failover")
-        return why or self._failures.get(copy.id, "")
+        if copy.volume not in decided:
+            try:
+                group = await self._store.read_in_thread("", partial(group_of, self._store, copy.volume))
+            except OrchError as error:
+                return error.why
+            is_due, why = self._decide(group)
+            decided.update(dict.fromkeys(group.volumes, why))
+            if is_due and self._running.isdisjoint(group.volumes):
+                self._running.update(group.volumes)
+                tasks.create_task(self._attempt(copy, group), name="failover")
+        return decided[copy.volume] or self._failures.get(copy.id, "")
 
-    def _decide(self, volume: str) -> tuple[StandbyGroup | None, str]:
-        """Returns a volume's group if it may fail over now, or else why it may not. A running lease needs no reason."""
-        try:
-            group = group_of(self._store, volume)
-        except OrchError as error:
-            return None, error.why
+    def _decide(self, group: StandbyGroup) -> tuple[bool, str]:
+        """Returns whether a group may fail over now, and if not, why. A running lease needs no reason."""
         copies = [copy_on(self._store, name, group.node_id) or VolumeCopy() for name in group.volumes]
+        if group_of_copies(self._store, copies) != group:
+            return False, ""  # it has changed since the search, so the next round decides
         leased = [copy for copy in copies if copy.is_leased]
         if self._leases.wait_s(leased):
-            return None, ""
+            return False, ""
         now_s = self._clock.monotonic_s()
         ended_s = max(map(self._leases.ends_s, leased), default=now_s)
         why = refusal_reason(self._store, group, copies, self._clock.unix_ms() - round(1000 * (now_s - ended_s)))
-        return None if why else group, why
+        return not why, why
 
     async def _attempt(self, copy: VolumeCopy, group: StandbyGroup) -> None:
         try:
             # A renewal may have come since this task was created. From this check to `end`, nothing is awaited.
-            if self._decide(copy.volume)[0] == group:
+            is_due, _ = self._decide(group)
+            if is_due:
                 with CancellationGuard():
                     async with self._leases.end(group.volumes):
                         _log.warning("volume.failing_over", volumes=list(group.volumes), node=group.node_id)
