@@ -303,6 +303,7 @@ class VolumeCalls:
                     write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
             for name in sorted({name for names in by_node.values() for name in names}):
+                await asyncio.sleep(0)  # a node decides how many there are
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 

@@ -7,7 +7,7 @@ or `rm` on a worker. A copy that has vanished for no known reason stays on recor
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -107,23 +107,8 @@ class VolumeInventory:
             listed = result.volume_list
             self.snapshots.note_listed(node_id, listed.with_snapshots)
             await self._update_notes(node_id, listed)
-            changes = _differences(before, listed, names, is_pruned)
-            writes = [
-                partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
-                for first in range(0, len(changes), _CHANGES_PER_WRITE)
-            ]
-            # A node may know that a copy was replaced when the managers, restored from a backup, do not.
-            notes = {volume.name: volume.superseded_below for volume in listed.volumes}
-            for name, below in notes.items():
-                copy = before.get(name)
-                if copy and known_state(copy) == CURRENT and copy.generation < below:
-                    writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
-            # A node may have swapped in new data for a leader that was replaced before it could record that.
-            for volume in listed.volumes:
-                copy = before.get(volume.name)
-                if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("hold"):
-                    writes.append(partial(volume_copies.record_form, stored=copy, is_subvolume=volume.is_subvolume))
-            for write in writes:
+            compare = partial(_writes, node_id, before, listed, names, is_pruned)
+            for write in await self._store.read_in_thread(node_id, compare):
                 with translate_errors("cannot record the volumes of a node"):
                     await self._store.update(write, reason="volume inventory")
         except OrchError as error:
@@ -136,6 +121,7 @@ class VolumeInventory:
         a copy that has become current again are cleared.
         """
         for volume in listed.volumes:
+            await asyncio.sleep(0)  # a node decides how many there are
             copy = volume_copies.copy_on(self._store, volume.name, node_id) or VolumeCopy(volume=volume.name)
             if not copy.id and not volume.is_kept:
                 continue
@@ -154,6 +140,33 @@ class VolumeInventory:
             call = VolumeSupersedeCall(name=volume.name, below=below, is_kept=is_kept)
             with suppress(OrchError):
                 await self._calls.ask(node_id, NodeCall(volume_supersede=call))
+
+
+def _writes(
+    node_id: str,
+    before: dict[str, VolumeCopy],
+    listed: VolumeListResult,
+    names: Collection[str],
+    is_pruned: Callable[[str], bool],
+) -> Sequence[Callable[[Transaction], None]]:
+    """Returns the writes that bring the record in step with a node's listing."""
+    changes = _differences(before, listed, names, is_pruned)
+    writes = [
+        partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
+        for first in range(0, len(changes), _CHANGES_PER_WRITE)
+    ]
+    # A node may know that a copy was replaced when the managers, restored from a backup, do not.
+    notes = {volume.name: volume.superseded_below for volume in listed.volumes}
+    for name, below in notes.items():
+        copy = before.get(name)
+        if copy and known_state(copy) == CURRENT and copy.generation < below:
+            writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
+    # A node may have swapped in new data for a leader that was replaced before it could record that.
+    for volume in listed.volumes:
+        copy = before.get(volume.name)
+        if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("hold"):
+            writes.append(partial(volume_copies.record_form, stored=copy, is_subvolume=volume.is_subvolume))
+    return writes
 
 
 def _differences(

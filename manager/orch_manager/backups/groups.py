@@ -97,8 +97,10 @@ def mounted_together(
     """
     team = owner_by_name(reader, Volume, first.volume)
     members = [first]
-    for member in members:  # the list grows, because a member may have other users
-        tasks = users_of_copies(reader, [member.volume], first.node_id)
+    searched = 0
+    while added := members[searched:]:  # a new member may have other users
+        searched = len(members)
+        tasks = users_of_copies(reader, [member.volume for member in added], first.node_id)
         tasks += [example for task in tasks for example in member_examples(reader, task)]
         mounted = {name for task in tasks for name in local_volumes(task)}
         for name in sorted(mounted.difference(each.volume for each in members)):

@@ -22,6 +22,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import local_images
 from orch_manager.state.backups import policy_of
+from orch_manager.state.owners import owner_by_name
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.causes import Cause
@@ -30,6 +31,7 @@ from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSettings, Retention, SavedBackup
 from orch_proto.control_pb2 import BackupPart
 from orch_proto.node_pb2 import BuildProgress, RelayOutput
+from orch_proto.objects_pb2 import Volume
 from orch_rpc.backups import write_part
 from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 from orch_support import loggers
@@ -80,7 +82,9 @@ class BackupOperations:
         """Returns the volumes that are saved with this one."""
         what = f"cannot back up volume {volume}"
         async with self._attempt(what, [repository_of(volume)]):
-            return await self._store.read_in_thread("", partial(group_of, self._store, what, volume))
+            # All of a team's volumes can be due at once, so they take turns.
+            owner = f"backups of {owner_by_name(self._store, Volume, volume)}"
+            return await self._store.read_in_thread(owner, partial(group_of, self._store, what, volume))
 
     async def save_group(self, group: Group, report: Reporter, *, only_if_due: bool = False) -> None:
         """Saves a group. With `only_if_due`, a backup that has ended while this one waited makes it unnecessary."""

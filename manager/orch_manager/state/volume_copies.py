@@ -175,7 +175,8 @@ def require_deletable(
     Raises:
         FailedPrecondition: it must be kept.
     """
-    if state := kept_copies(reader, node_id, listed).get(volume):
+    named = (found for found in listed if found.name == volume)
+    if state := kept_copies(reader, node_id, named).get(volume):
         raise FailedPrecondition(what, *keep_refusal(volume, node_name(reader, node_id), state))
 
 

@@ -34,7 +34,7 @@ def users_of_copies(
         return []
     found = {(task.service_name, task.slot): task for task in _tasks_on_node(reader, names, node_id)}
     for volume in volumes:
-        for task in _owners(reader, copy_on(reader, volume, node_id) or VolumeCopy()):
+        for task in _owners(reader, copy_on(reader, volume, node_id) or VolumeCopy(), skipped=found):
             found.setdefault((task.service_name, task.slot), task)
     users = list(found.values())
     # One replica stands for all those of its service that would join it.
@@ -71,11 +71,13 @@ def _tasks_on_node(reader: StoreReader, volumes: set[str], node_id: str) -> Iter
             yield edited
 
 
-def _owners(reader: StoreReader, copy: VolumeCopy) -> Iterator[Task]:
+def _owners(reader: StoreReader, copy: VolumeCopy, skipped: Collection[tuple[str, int]] = ()) -> Iterator[Task]:
     """Yields a task for each replica that a copy belongs to, if its service still mounts the volume."""
     for entry in copy.replicas:
         for service in reader.find(Service, name=entry.service_name):
             for slot in entry.slots:
+                if (entry.service_name, slot) in skipped:
+                    continue
                 example = task_states.new_task(service, slot, task_id="", now_ms=0)
                 if copy.volume in local_volumes(example):
                     yield example

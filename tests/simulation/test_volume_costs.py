@@ -1,0 +1,83 @@
+"""Neither a worker's answers nor a team's volumes stall the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+
+from orch_manager.backups.groups import group_of
+from orch_manager.state import volume_copies
+from orch_manager.store.store import Store
+from orch_model.templates.placeholders import expand
+from orch_proto.node_pb2 import LocalVolume, NodeCall, NodeCallResult
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from simulation.backup_rig import Rig, with_target
+from simulation.cluster import SimulatedCluster
+from simulation.volume_rig import database, simulated
+
+
+async def most_calls_in_one_step(counted: Mock, work: Coroutine[Any, Any, None]) -> int:
+    task = asyncio.create_task(work)
+    most = 0
+    for _ in range(2000):
+        counted.reset_mock()
+        await asyncio.sleep(0)
+        most = max(most, counted.call_count)
+    await task
+    return most
+
+
+@simulated
+async def test_impossible_volume_names_are_refused(cluster: SimulatedCluster) -> None:
+    """Each repetition would cost a pass over all services, and a name takes memory by the square of its length."""
+    calls = cluster.manager.control._calls
+    for result in (
+        NodeCallResult(volume_list={"volumes": [LocalVolume(name="data", is_kept=True)] * 2}),
+        NodeCallResult(volume_prune={"deleted": ["a1" * 1000]}),
+    ):
+        with patch.object(type(calls._registry.sessions["node1"]), "call", return_value=result):
+            assert (await calls.ask("node1", NodeCall(volume_list={}))).HasField("error")
+
+
+@simulated
+async def test_a_long_listing_shares_the_event_loop(cluster: SimulatedCluster) -> None:
+    listed = cluster.agents[1].volumes
+    listed.volumes.extend(LocalVolume(name=f"v{number}", is_kept=True, superseded_below=1) for number in range(100))
+    inventory = cluster.manager.control._volumes._inventory
+    with patch.object(volume_copies, "actual_state", wraps=volume_copies.actual_state) as judge:
+        assert 0 < await most_calls_in_one_step(judge, inventory._update_notes("node1", listed)) < 10
+        volume_copies.require_deletable(cluster.store, "cannot remove it", "data", "node1", listed.volumes)
+        assert not judge.called
+
+
+@simulated
+async def test_a_long_prune_shares_the_event_loop(cluster: SimulatedCluster) -> None:
+    volumes = cluster.manager.control._volumes
+    removals = volumes._record_removals({"node1": [f"v{number}" for number in range(100)]})
+    with patch.object(volumes, "_unused_records", return_value=[]) as search:
+        assert 0 < await most_calls_in_one_step(search, removals) < 10
+
+
+@with_target
+async def test_the_cost_of_a_group_is_linear_in_a_tasks_mounts(rig: Rig) -> None:
+    spec = database(volume="shop_data", on="node2")
+    for number in range(29):
+        spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"shop_{number}", target=f"/{number}")
+    await rig.protect(spec)
+    with patch.object(volume_copies, "expand", wraps=expand) as expanded:
+        assert len(group_of(rig.cluster.store, "cannot save it", "shop_data").generations) == 30
+    assert expanded.call_count < 30 * 30
+
+
+@with_target
+async def test_groups_are_not_searched_in_the_reserved_threads(rig: Rig) -> None:
+    """All of a team's volumes can be due at once, and writes and failovers need those threads."""
+    await rig.set_target()
+    with patch.object(Store, "read_in_thread", side_effect=LookupError) as read, pytest.raises(LookupError):
+        await rig.control._backups._operations.find_group("shop_data")
+    owner, _ = read.call_args.args
+    assert owner
