@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -534,3 +535,16 @@ async def test_a_team_learns_that_the_login_of_the_administrators_blocks_its_hos
     assert in_full.impact == problem.impact
     await world.call("RemoveStack", control.RemoveStackRequest(name="private"))
     assert await status() == [problem]
+
+
+@simulated
+async def test_more_logins_do_not_read_the_routes_again(world: World) -> None:
+    """Otherwise the cost of a plan is the square of its routes."""
+    reads = []
+    for count in (1, 10):
+        routes = ", ".join(f"{{host: h{n}.test, login: l{n}.x.test/verify}}" for n in range(count))
+        request = world.request(web=web(routes), auth=web("'*.x.test/verify'"))
+        with patch("orch_model.ingress.logins.assigned_routes", wraps=assigned_routes) as read:
+            await world.call("PlanStack", request, READER)
+        reads.append(read.call_count)
+    assert 0 < reads[0] == reads[1]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from orch_model.ingress.guards import assigned_routes, login_host, owner_key
-from orch_model.ingress.syntax import route_name, wildcard_of
+from orch_model.ingress.syntax import wildcard_of
 from orch_proto.objects_pb2 import HostGuard, Service
 from orch_proto.types_pb2 import Guard, Route
 
@@ -16,6 +16,8 @@ class LoginTarget(NamedTuple):
 
     service: Service
     route: Route
+    #: Whether the service also has the wildcard above the login's host, without a path.
+    has_wildcard: bool
 
 
 def _login_path(guard: Guard) -> str:
@@ -30,15 +32,56 @@ def _is_localhost(host: str) -> bool:
     return f".{host}".endswith(".localhost")
 
 
-def login_target(guard: Guard, services: Iterable[Service]) -> LoginTarget | None:
-    """Returns the route whose tasks a guard's login leads to, whoever owns it."""
-    targets = [LoginTarget(service, route) for service in services for route in assigned_routes(service)]
-    host, path = login_host(guard), _login_path(guard)
-    if all(each.route.host != host for each in targets):
-        host = wildcard_of(host)
-    matches = (each for each in targets if each.route.host == host and _covers(each.route.path, path))
-    found = max(matches, key=lambda each: len(each.route.path), default=None)
-    return None if found is None or found.route.redirect else found
+class LoginTargets:
+    """Finds where logins lead, while no service changes. It reads the routes of each service only once.
+
+    Args:
+        holders: returns the services that may have routes of a host.
+    """
+
+    def __init__(self, holders: Callable[[str], Iterable[Service]]) -> None:
+        self._holders = holders
+        #: By service ID, host and path.
+        self._routes: dict[str, dict[str, dict[str, Route]]] = {}
+        #: By host and path.
+        self._services: dict[str, dict[str, Service]] = {}
+
+    def find(self, guard: Guard) -> LoginTarget | None:
+        """Returns the route whose tasks a guard's login leads to, whoever owns it."""
+        if not guard.login:
+            return None
+        host, path = login_host(guard), _login_path(guard)
+        if not self._services_of(host):
+            host = wildcard_of(host)
+        services = self._services_of(host)
+        while path and path not in services:
+            path = path.rpartition("/")[0]
+        if path not in services:
+            return None
+        routes = self._routes_of(services[path])
+        if routes[host][path].redirect:
+            return None
+        return LoginTarget(services[path], routes[host][path], has_wildcard="" in routes.get(wildcard_of(host), ()))
+
+    def owner(self, guard: Guard) -> str:
+        """Returns the `owner_key` of the service that a guard's login leads to, or an empty string."""
+        target = self.find(guard)
+        return owner_key(target.service) if target else ""
+
+    def _services_of(self, host: str) -> dict[str, Service]:
+        if host not in self._services:
+            services = self._services[host] = {}
+            for service in self._holders(host):
+                for path in self._routes_of(service).get(host, ()):
+                    services.setdefault(path, service)
+        return self._services[host]
+
+    def _routes_of(self, service: Service) -> dict[str, dict[str, Route]]:
+        if service.id not in self._routes:
+            routes = self._routes[service.id] = {}
+            for route in assigned_routes(service):
+                routes.setdefault(route.host, {}).setdefault(route.path, route)
+        return self._routes[service.id]
 
 
 def why_not_asked(host: str, guarded: Service, target: LoginTarget) -> tuple[str, str] | None:
@@ -47,7 +90,7 @@ def why_not_asked(host: str, guarded: Service, target: LoginTarget) -> tuple[str
     name, path = login_host(stored.guard), _login_path(stored.guard)
     subject = f"its login {stored.guard.login}"
     closed = target.service.guards.get(target.route.host, HostGuard())
-    is_catch_all = closed.guard.login or wildcard_of(name) in map(route_name, assigned_routes(target.service))
+    is_catch_all = closed.guard.login or target.has_wildcard
     if len(target.route.path) < len(stored.login_route_path) or (is_catch_all and not target.route.path):
         needed = stored.login_route_path or path
         advice = f"give the login service the route {name}{needed}" if needed else "add the path of the login service"

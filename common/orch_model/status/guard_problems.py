@@ -9,14 +9,13 @@ from typing import Final
 from orch_model.ingress.guards import (
     REBIND_ADVICE,
     assigned_routes,
-    login_host,
     may_decide_for,
     owner_key,
     owner_name,
     owner_team,
 )
-from orch_model.ingress.logins import LoginTarget, login_target, why_not_asked
-from orch_model.ingress.syntax import route_name, wildcard_of
+from orch_model.ingress.logins import LoginTarget, LoginTargets, why_not_asked
+from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.problem import ClusterProblem, Impact
@@ -36,14 +35,14 @@ def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     for service in sorted(snapshot.services.values(), key=lambda each: each.spec.annotations.name):
         for host in {route.host for route in assigned_routes(service)}:
             by_host.setdefault(host, []).append(service)
+    logins = LoginTargets(lambda host: by_host.get(host, ()))
     for host, services in by_host.items():
         # The problem belongs to the service that declares the guard, if there is one.
         services.sort(key=lambda each: host not in map(route_name, each.spec.endpoint.routes))
         guarded = next((each for each in services if host in each.guards and not is_stopped(each)), None)
-        if guarded is None or not (name := login_host(guarded.guards[host].guard)):
+        if guarded is None or not guarded.guards[host].guard.login:
             continue
-        candidates = [*by_host.get(name, ()), *by_host.get(wildcard_of(name), ())]
-        if problem := login_problem(snapshot, guarded, host, login_target(guarded.guards[host].guard, candidates)):
+        if problem := login_problem(snapshot, guarded, host, logins.find(guarded.guards[host].guard)):
             yield problem
 
 

@@ -18,9 +18,8 @@ from orch_manager.store.guards import (
     guarded_below,
     held_hosts,
     holders,
+    login_targets,
     present_guard,
-    routed_login,
-    routed_login_owner,
     with_settled_guards,
 )
 from orch_manager.store.schema import StoreObject
@@ -29,7 +28,7 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.compatibility import knows_guards, with_versions
 from orch_model.ingress.entrances import held_routes
 from orch_model.ingress.guards import REBIND_ADVICE, login_host, may_decide_for, owner_key, owner_name, owner_team
-from orch_model.ingress.logins import hides_sign_in, why_not_asked
+from orch_model.ingress.logins import LoginTargets, hides_sign_in, why_not_asked
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
@@ -106,6 +105,7 @@ def _declarations(
     """Returns the guards that some services declare, and warnings."""
     declared: dict[str, HostGuard | None] = {}
     warnings: list[str] = []
+    logins = login_targets(after)
     for service in declaring:
         for host, route in declaring_routes(service).items():
             present = present_guard(before, host, [service]) or HostGuard()
@@ -116,13 +116,13 @@ def _declarations(
                     lost = _lost_parts(present.guard, route.guard)
                     warnings.append(f"{host} is now open to everyone: its route no longer has {lost}")
             elif is_deploy or route.guard != present.guard:
-                guard = declared[host] = _admit(after, service, route, present, what)
+                guard = declared[host] = _admit(after, logins, service, route, present, what)
                 if not is_deploy and route.guard.login == present.guard.login:
                     guard.login_owner = present.login_owner
-                    guard.login_route_path = _login_route_path(after, present)
+                    guard.login_route_path = _login_route_path(logins, present)
                 if guard_of(before, host) and (lost := _lost_parts(present.guard, route.guard)):
                     warnings.append(f"{host} may admit more clients now: its route no longer has {lost}")
-                warnings += _login_warnings(after, host, guard, present)
+                warnings += _login_warnings(logins, host, guard, present)
     return declared, warnings
 
 
@@ -141,18 +141,19 @@ def _renewed_guards(
     kept = {host: each for key in ids for host, each in (before.get(Service, key) or Service()).guards.items()}
     with_route = {host for key in ids for host in declaring_routes(after.get(Service, key) or Service())}
     latest = {each.guard.passwords: each.guard.passwords_id for each in declared.values() if each}
+    logins = login_targets(after)
     for host in kept.keys() - declared.keys():
         renewed = deepcopy(kept[host])
-        renewed.login_route_path = _login_route_path(after, renewed)
+        renewed.login_route_path = _login_route_path(logins, renewed)
         if host not in with_route and (secret_id := latest.get(renewed.guard.passwords)):
             renewed.guard.passwords_id = secret_id
         if renewed != kept[host]:
             yield host, renewed
 
 
-def _login_route_path(reader: StoreReader, stored: HostGuard) -> str:
+def _login_route_path(logins: LoginTargets, stored: HostGuard) -> str:
     """Returns the path that a login is bound to, or the longer one at which its owner now answers it."""
-    target = routed_login(reader, stored.guard) if stored.guard.login else None
+    target = logins.find(stored.guard)
     if target is None or owner_key(target.service) != stored.login_owner:
         return stored.login_route_path
     return max(stored.login_route_path, target.route.path, key=len)
@@ -204,7 +205,9 @@ def _lost_parts(old: Guard, new: Guard) -> str:
     return " and ".join(key for key in ("allow", "passwords", "login") if getattr(old, key) and not getattr(new, key))
 
 
-def _admit(after: StoreReader, service: Service, route: Route, present: HostGuard, what: str) -> HostGuard:
+def _admit(
+    after: StoreReader, logins: LoginTargets, service: Service, route: Route, present: HostGuard, what: str
+) -> HostGuard:
     """Checks only what is new, so that what runs can be deployed again."""
     guard = route.guard
     is_reader = current_call().caller.user_role is UserRole.READ  # whose plan must not depend on a secret's content
@@ -220,21 +223,21 @@ def _admit(after: StoreReader, service: Service, route: Route, present: HostGuar
         except ValueError as error:
             raise InvalidArgument(what, f"{subject}: {error}", route=route.host) from None
     if login_host(guard) == login_host(present.guard):
-        return bound_guard(after, service, guard, present)
-    routed = routed_login_owner(after, guard)
+        return bound_guard(logins, service, guard, present)
+    routed = logins.owner(guard)
     if routed and not may_decide_for(routed, service):
         why = f"the login {guard.login} belongs to another team, which would see the cookies of {route.host}"
         raise FailedPrecondition(
             what, why, "use a login service of the same team, or of the administrators", route=route.host
         )
-    return bound_guard(after, service, guard)
+    return bound_guard(logins, service, guard)
 
 
-def _login_warnings(after: StoreReader, host: str, new: HostGuard, present: HostGuard) -> Iterator[str]:
+def _login_warnings(logins: LoginTargets, host: str, new: HostGuard, present: HostGuard) -> Iterator[str]:
     login = new.guard.login
     if not login:
         return
-    if routed_login_owner(after, new.guard) != new.login_owner:
+    if logins.owner(new.guard) != new.login_owner:
         yield (
             f"{host} admits nobody until {_shown(new.login_owner)} routes {login}: "
             f"if another stack is to do that, deploy it, and then {REBIND_ADVICE}"
@@ -245,9 +248,10 @@ def _login_warnings(after: StoreReader, host: str, new: HostGuard, present: Host
 
 def _unusable_logins(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
     """Warns of the logins that have the right owner, and still let nobody in."""
+    logins = login_targets(after)
     for host in hosts:
         stored = guard_of(after, host) or HostGuard()
-        target = routed_login(after, stored.guard) if stored.guard.login else None
+        target = logins.find(stored.guard)
         if target is None or owner_key(target.service) != stored.login_owner:
             continue
         guarded = next(each for each in holders(after, host) if host in each.guards)

@@ -31,7 +31,7 @@ from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, known_state
-from orch_manager.store.guards import routed_login
+from orch_manager.store.guards import login_targets
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.findings import upgrade_findings
@@ -269,11 +269,12 @@ class ClusterApi:
 
     def _blocked_hosts(self, team: str) -> Iterator[str]:
         """Yields the hosts of a team that admit nobody because of a login service that it cannot see."""
+        logins = login_targets(self._store)
         for service in self._store.find(Service, team=team):
             for host, stored in service.guards.items():
                 if not has_foreign_login(service, host):
                     continue
-                target = routed_login(self._store, stored.guard)
+                target = logins.find(stored.guard)
                 snapshot = self._snapshot_of(target.service) if target else Snapshot(self._clock.unix_ms())
                 if login_problem(snapshot, service, host, target):
                     yield host

@@ -22,8 +22,8 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.entrances import held_routes, served_routes
-from orch_model.ingress.guards import login_host, may_decide_for, owner_key
-from orch_model.ingress.logins import LoginTarget, login_target
+from orch_model.ingress.guards import may_decide_for, owner_key
+from orch_model.ingress.logins import LoginTargets
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostGuard, Service
@@ -85,19 +85,12 @@ def declaring_routes(service: Service) -> dict[str, Route]:
     )
 
 
-def routed_login(reader: StoreReader, guard: Guard) -> LoginTarget | None:
-    """Returns where a guard's login leads."""
-    host = login_host(guard)
-    return login_target(guard, [*holders(reader, host), *holders(reader, wildcard_of(host))])
+def login_targets(reader: StoreReader) -> LoginTargets:
+    """Returns where logins lead, until the state changes."""
+    return LoginTargets(lambda host: holders(reader, host))
 
 
-def routed_login_owner(reader: StoreReader, guard: Guard) -> str:
-    """Returns the `owner_key` of the service that a guard's login leads to, or an empty string."""
-    target = routed_login(reader, guard)
-    return owner_key(target.service) if target else ""
-
-
-def bound_guard(reader: StoreReader, service: Service, guard: Guard, earlier: HostGuard | None = None) -> HostGuard:
+def bound_guard(logins: LoginTargets, service: Service, guard: Guard, earlier: HostGuard | None = None) -> HostGuard:
     """Returns a service's guard with the owner and the route that may answer its login."""
     if not guard.login:
         return HostGuard(guard=guard)
@@ -106,7 +99,7 @@ def bound_guard(reader: StoreReader, service: Service, guard: Guard, earlier: Ho
         bound.login_owner = earlier.login_owner
     if earlier is not None and earlier.guard.login == guard.login:
         bound.login_route_path = earlier.login_route_path
-    target = routed_login(reader, guard)
+    target = logins.find(guard)
     if target and may_decide_for(owner_key(target.service), service):
         bound.login_owner = owner_key(target.service)
         bound.login_route_path = max(bound.login_route_path, target.route.path, key=len)
@@ -155,12 +148,13 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
     # Once for each service, which may have hundreds of hosts.
     routes = {host: (each, route) for each in concerned.values() for host, route in declaring_routes(each).items()}
     guards = dict(declared)
+    logins = login_targets(after)
     for host in hosts - declared.keys():
         heirs = services[host] or services.get(wildcard_of(host), [])
         guards[host] = _inherited(before, host, heirs, new_owners)
         if guards[host] is None and host in routes:
             service, route = routes[host]
-            guards[host] = bound_guard(after, service, route.guard) if route.HasField("guard") else None
+            guards[host] = bound_guard(logins, service, route.guard) if route.HasField("guard") else None
     unserved = hosts - {route.host for service in concerned.values() for route in served_routes(service)}
     covered = {host for host in unserved if guards[host] not in (None, guards.get(wildcard_of(host)))}
     corrected = (_with_guards(concerned[service_id], guards, covered) for service_id in sorted(concerned))

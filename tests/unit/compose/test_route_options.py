@@ -10,7 +10,7 @@ from orch_compose.syntax.report import ComposeError
 from orch_manager.api.stacks.changes import field_changes, route_changes
 from orch_model.ingress.guard_syntax import parse_login, parse_range
 from orch_model.ingress.listing import service_routes
-from orch_model.ingress.logins import login_target
+from orch_model.ingress.logins import LoginTargets
 from orch_model.ingress.one_line import parse_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.passwords import parse_passwords
@@ -245,7 +245,7 @@ def test_a_plan_shows_new_passwords() -> None:
 def test_the_query_of_a_login_is_not_a_part_of_its_path() -> None:
     """The route may have exactly that path."""
     stored = Service(spec=service("x-orch: {routes: a.test/verify}"))
-    assert login_target(Guard(login="a.test/verify?group=a"), [stored])
+    assert LoginTargets(lambda _host: [stored]).find(Guard(login="a.test/verify?group=a"))
 
 
 @pytest.mark.parametrize("line", [b"ann:one\n", b"#\n"])
