@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -13,7 +14,7 @@ from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import held_routes, routes_among
-from orch_model.ingress.syntax import route_name, wildcard_of
+from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.effects import needs_new_tasks
 from orch_model.services.modes import most_tasks
@@ -165,17 +166,19 @@ def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
 
     A wildcard's routes count again for each guarded host below it, which they serve once it loses its own.
     """
-    below: dict[str, set[str]] = {}
     ranges = _largest(item for load in loads for item in load.guarded.items())
-    for host in ranges:
-        below.setdefault(wildcard_of(host), set()).add(host)
-    routes: set[tuple[str, str]] = set()
-    servers = 0
-    for load in loads:
-        own = load.routes | {(host, path) for name, path in load.routes for host in below.get(name, ())}
-        routes |= own
-        servers += len(own) * load.tasks
-    return len({host for host, _ in routes}), len(routes), servers, sum(ranges.values())
+    wildcards = {host: wildcard_of(host) for host in ranges if not is_wildcard(host)}
+    below = Counter(wildcards.values())
+
+    def count_with_copies(routes: set[tuple[str, str]]) -> int:
+        # No limit has applied yet, so a list of the copies could have billions of entries.
+        return sum(1 + below[host] for host, path in routes if (wildcards.get(host), path) not in routes)
+
+    routes = {route for load in loads for route in load.routes}
+    hosts = {host for host, _ in routes}
+    hosts |= {host for host, wildcard in wildcards.items() if wildcard in hosts}
+    servers = sum(count_with_copies(load.routes) * load.tasks for load in loads)
+    return len(hosts), count_with_copies(routes), servers, sum(ranges.values())
 
 
 def _largest(counts: Iterable[tuple[str, int]]) -> dict[str, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
+from orch_manager.admission.routes import _Load, _totals
 from orch_manager.store.guards import with_settled_guards
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
@@ -48,3 +49,21 @@ def test_other_guards_in_the_domain_are_not_read() -> None:
     moved.team, removed.pending_delete = "shop", True
     for old, new in ((None, service), (service, moved), (service, removed)):
         assert _cost(old, new, 1) == _cost(old, new, 5)
+
+
+def test_the_routes_of_covered_hosts_are_counted_without_listing_them() -> None:
+    """A team's request is counted before any limit applies, so a list could take all the leader's memory."""
+    hashes = 0
+
+    class CountedPath(str):
+        __slots__ = ()
+
+        def __hash__(self) -> int:
+            nonlocal hashes
+            hashes += 1
+            return super().__hash__()
+
+    wildcard = _Load({("*.x.test", CountedPath(f"/{n}")) for n in range(100)}, 2, {"*.x.test": 0})
+    below = _Load({("h0.x.test", ""), ("h0.x.test", "/0")}, 1, {f"h{n}.x.test": 1 for n in range(100)})
+    assert _totals([wildcard, below]) == (101, 101 * 100 + 1, 2 * 101 * 100 + 2, 100)
+    assert hashes < 1000
