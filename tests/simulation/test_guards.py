@@ -14,6 +14,7 @@ import pytest
 from orch_manager.dispatcher.endpoints import header_of
 from orch_manager.dispatcher.guards import open_part
 from orch_manager.store.guards import holders, settle_guards
+from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.guards import assigned_guards, assigned_routes
 from orch_model.ingress.syntax import route_name
@@ -548,3 +549,17 @@ async def test_more_logins_do_not_read_the_routes_again(world: World) -> None:
             await world.call("PlanStack", request, READER)
         reads.append(read.call_count)
     assert 0 < reads[0] == reads[1]
+
+
+@simulated
+async def test_a_plan_stops_copying_guards_that_could_not_be_stored(world: World) -> None:
+    """Each service of a host gets its guard, so a reader could otherwise fill the leader's memory."""
+    guarded = web(f"{{host: a.test, allow: [10.0.0.0/8], public: [/{'a' * 200}]}}")
+    request = world.request(web=guarded, **{f"s{n}": web(f"a.test/{n}") for n in range(10)})
+    with (
+        patch.object(defaults, "TRANSACTION_BYTES", 1000),
+        patch("orch_manager.store.guards.copy_of", wraps=copy_of) as copy,
+        pytest.raises(FailedPrecondition, match="the guards of all services"),
+    ):
+        await world.call("PlanStack", request, READER)
+    assert copy.call_count == 5

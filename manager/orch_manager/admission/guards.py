@@ -66,7 +66,7 @@ def admit_guards(
         is_deploy: whether the specs come from a file. An update repeats what is stored, so only its changes count.
 
     Raises:
-        OrchError: the passwords are not valid, the login service is another team's, or a wildcard has too many guards.
+        OrchError: the passwords are not valid, the login service is another team's, or there are too many guards.
     """
     after = PendingState(reader)
     for item in written:
@@ -76,7 +76,13 @@ def admit_guards(
     declared |= dict(_renewed_guards(reader, after, declaring, declared))
     edited = {item.id: item for item in written if isinstance(item, Service)}
     originals = {service_id: reader.get(Service, service_id) for service_id in edited}
+    copied_bytes = 0
     for service in with_settled_guards(after, originals, declared):
+        # Each service of a host gets its guard, so a small request can ask for gigabytes.
+        copied_bytes += sum(each.ByteSize() for each in service.guards.values())
+        if copied_bytes > defaults.TRANSACTION_BYTES:
+            why = f"the guards of all services have more than {defaults.TRANSACTION_BYTES} bytes"
+            raise FailedPrecondition(what, why, "shorten allow and public, or let fewer services share a host")
         after.set(Service, service.id, service)
         if service.id in edited:
             edited[service.id].CopyFrom(service)
@@ -116,7 +122,7 @@ def _declarations(
                     lost = _lost_parts(present.guard, route.guard)
                     warnings.append(f"{host} is now open to everyone: its route no longer has {lost}")
             elif is_deploy or route.guard != present.guard:
-                guard = declared[host] = _admit(after, logins, service, route, present, what)
+                guard = declared[host] = _admit(after, logins, service, route, present, what=what)
                 if not is_deploy and route.guard.login == present.guard.login:
                     guard.login_owner = present.login_owner
                     guard.login_route_path = _login_route_path(logins, present)
@@ -206,7 +212,7 @@ def _lost_parts(old: Guard, new: Guard) -> str:
 
 
 def _admit(
-    after: StoreReader, logins: LoginTargets, service: Service, route: Route, present: HostGuard, what: str
+    after: StoreReader, logins: LoginTargets, service: Service, route: Route, present: HostGuard, *, what: str
 ) -> HostGuard:
     """Checks only what is new, so that what runs can be deployed again."""
     guard = route.guard

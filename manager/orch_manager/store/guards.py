@@ -120,8 +120,10 @@ def _changed(after: StoreReader, originals: Mapping[str, Service | None]) -> dic
     return {key: old for key, old in originals.items() if _facts(old) != _facts(after.get(Service, key))}
 
 
-def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | None], declared: Guards) -> list[Service]:
-    """Returns corrected copies of the services whose guards are wrong.
+def with_settled_guards(
+    after: StoreReader, originals: Mapping[str, Service | None], declared: Guards
+) -> Iterable[Service]:
+    """Returns corrected copies of the services whose guards are wrong. Each is made when the caller takes it.
 
     Args:
         after: the state with some writes.
@@ -158,7 +160,7 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
     unserved = hosts - {route.host for service in concerned.values() for route in served_routes(service)}
     covered = {host for host in unserved if guards[host] not in (None, guards.get(wildcard_of(host)))}
     corrected = (_with_guards(concerned[service_id], guards, covered) for service_id in sorted(concerned))
-    return [service for service in corrected if service != concerned[service.id]]
+    return (service for service in corrected if service != concerned[service.id])
 
 
 def _new_owners(before: StoreReader, services: Iterable[Service]) -> dict[str, str]:
