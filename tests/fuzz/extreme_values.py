@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from orch_model.bounds.check import rule_of
-from orch_model.bounds.kinds import Choice, Data, Many, Number, Text
+from orch_model.bounds.kinds import Choice, Data, Many, Name, Number, Text
 from orch_proto import defaults
 from request_fields import is_map, value_field
 
@@ -51,7 +51,9 @@ def _values(field: Any, bound: Any) -> Iterator[tuple[str, bool, Callable[[Any],
             yield label, is_valid, partial(_as_bytes, make) if field.type == field.TYPE_BYTES else make
         return
     values: list[Any] = [False, True]
-    if isinstance(bound, Choice):
+    if isinstance(bound, Name):
+        values = ["a1" * 127, "a1" * 128, "*", "..", "a\n"]
+    elif isinstance(bound, Choice):
         values = [*sorted(bound.values), -1, 2**31 - 1]
     elif isinstance(bound, Number) and field.type == field.TYPE_DOUBLE:
         values = [bound.least, bound.most, 5e-324, -5e-324, bound.most * 1.01, math.inf, -math.inf, math.nan]
@@ -116,9 +118,13 @@ def _fill(field: Any, many: Many, count: int, holder: Any) -> None:
     for number in range(len(entries), count):
         if many.key is not None:
             entries[f"key{number}"]
+        elif kind.message_type is not None and many.name_of:
+            entries.add(name=f"name{number}")
         elif kind.message_type is not None:
             entries.append(entries[0]) if entries else entries.add()
             _distinguish(entries[-1], number)
+        elif many.name_of:
+            entries.append(f"name{number}")
         elif kind.type == kind.TYPE_STRING:
             entries.append(entries[0] if entries else "a")
         else:

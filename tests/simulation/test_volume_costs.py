@@ -13,7 +13,7 @@ from orch_manager.backups.groups import group_of
 from orch_manager.state import volume_copies
 from orch_manager.store.store import Store
 from orch_model.templates.placeholders import expand
-from orch_proto.node_pb2 import LocalVolume, NodeCall, NodeCallResult
+from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from simulation.backup_rig import Rig, with_target
 from simulation.cluster import SimulatedCluster
@@ -29,18 +29,6 @@ async def most_calls_in_one_step(counted: Mock, work: Coroutine[Any, Any, None])
         most = max(most, counted.call_count)
     await task
     return most
-
-
-@simulated
-async def test_impossible_volume_names_are_refused(cluster: SimulatedCluster) -> None:
-    """Each repetition would cost a pass over all services, and a name takes memory by the square of its length."""
-    calls = cluster.manager.control._calls
-    for result in (
-        NodeCallResult(volume_list={"volumes": [LocalVolume(name="data", is_kept=True)] * 2}),
-        NodeCallResult(volume_prune={"deleted": ["a1" * 1000]}),
-    ):
-        with patch.object(type(calls._registry.sessions["node1"]), "call", return_value=result):
-            assert (await calls.ask("node1", NodeCall(volume_list={}))).HasField("error")
 
 
 @simulated

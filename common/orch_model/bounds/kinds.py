@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final, NamedTuple
+import re
+from collections.abc import Callable, Collection
+from typing import Any, Final, NamedTuple
 
 _DURATIONS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms"))
 _SIZES: Final = ((1 << 50, " PiB"), (1 << 40, " TiB"), (1 << 30, " GiB"), (1 << 20, " MiB"), (1 << 10, " KiB"))
@@ -62,6 +63,16 @@ class Text(NamedTuple):
         return "contains a NUL character" if "\0" in value else ""
 
 
+class Name(NamedTuple):
+    """A name that has a syntax. The pattern must match to the end, and limit the length."""
+
+    pattern: re.Pattern[str]
+
+    def refusal_reason(self, value: str) -> str:
+        """Returns why a value is refused, or an empty string."""
+        return "" if self.pattern.match(value) else "is not a valid name"
+
+
 class Data(NamedTuple):
     """Up to `most` bytes or characters of any kind."""
 
@@ -84,7 +95,7 @@ class Choice(NamedTuple):
         return "" if value in self.values else f"has the unknown value {value}"
 
 
-Scalar = Number | Text | Data | Choice
+Scalar = Number | Text | Name | Data | Choice
 
 
 class Many(NamedTuple):
@@ -95,10 +106,16 @@ class Many(NamedTuple):
     each: Scalar | None = None
     #: The limit of each key of a map.
     key: Scalar | None = None
+    #: Returns the name of an entry, if each must have one of its own.
+    name_of: Callable[[Any], str] | None = None
 
-    def refusal_reason(self, count: int) -> str:
-        """Returns why a number of entries is refused, or an empty string."""
-        return f"has {count} entries, but the limit is {self.most}" if count > self.most else ""
+    def refusal_reason(self, entries: Collection[Any]) -> str:
+        """Returns why a list or map is refused as a whole, or an empty string."""
+        if len(entries) > self.most:
+            return f"has {len(entries)} entries, but the limit is {self.most}"
+        if self.name_of and len(set(map(self.name_of, entries)) - {""}) < len(entries):
+            return "has empty or repeated names"
+        return ""
 
 
 Bound = Scalar | Many

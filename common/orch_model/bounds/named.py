@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
-from orch_model.bounds.kinds import Data, Many, Number, Text, as_cpus, as_duration, as_size
+from orch_model.bounds.kinds import Data, Many, Name, Number, Text, as_cpus, as_duration, as_size
+from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.defaults import KIB, MIB
 from orch_support.units import MAX_INT64, MAX_UINT32, format_share
@@ -73,6 +75,11 @@ SECRET: Final = Data(defaults.SECRET_BYTES - 1)
 CONFIG: Final = Data(defaults.CONFIG_BYTES - 1)
 USAGE_SAMPLES: Final = Data(4 * defaults.USAGE_STEPS)
 SESSION_TOKENS: Final = Many(2 * defaults.PAGE_SESSIONS, WORD)
+
+# The leader looks up each volume that a node names, so it accepts only what a disk can have.
+VOLUME: Final = Name(VOLUME_NAME)
+VOLUME_NAMES: Final = Many(defaults.REQUEST_VALUES, VOLUME, name_of=str)
+VOLUMES: Final = Many(defaults.REQUEST_VALUES, name_of=attrgetter("name"))
 
 # A node quotes what it finds in images, containers and registries. Refusing that would let a user end the node's
 # session, so these limits are only those of a message.

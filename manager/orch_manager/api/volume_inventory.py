@@ -24,7 +24,7 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
 from orch_model.services.task_counts import is_on_node
 from orch_model.volumes.copies import must_keep
-from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, VOLUME_NAME
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeListResult, VolumeSupersedeCall
 from orch_proto.objects_pb2 import Node, Task, VolumeCopy
@@ -195,7 +195,7 @@ def _differences(
 
 def _is_worth_recording(volume: LocalVolume) -> bool:
     is_anonymous = volume.name.startswith(ANONYMOUS_PREFIX) or ANONYMOUS_LABEL in volume.labels
-    return not volume.is_empty and not is_anonymous and bool(VOLUME_NAME.match(volume.name))
+    return not volume.is_empty and not is_anonymous
 
 
 def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | VolumeCopy]) -> None:

@@ -15,7 +15,6 @@ from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.standbys.sending import delete_snapshots, list_snapshots
 from orch_manager.standbys.snapshots import is_safe_without_old_snapshots, origin_of, unneeded
-from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Node
@@ -65,7 +64,6 @@ class SnapshotCleaner:
 
     def note_listed(self, node_id: str, volumes: Collection[str]) -> None:
         """Works like `note` for a node's own words. It must not be able to fill the leader's memory."""
-        volumes = [volume for volume in volumes if VOLUME_NAME.match(volume)]
         if volumes:
             known = sum(node_id in nodes for nodes in self._holders.values())
             self.note(node_id, [volume for volume in volumes if node_id in self.holders(volume)])
