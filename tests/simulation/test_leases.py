@@ -456,3 +456,10 @@ async def test_a_renewal_during_the_search_for_the_group_prevents_the_failover(r
         rig.cut()
         await asyncio.sleep(200)
     assert (rig.failed_over_s, rig.answers()) == (None, True)
+
+
+@simulated
+async def test_a_pause_searches_the_copies_in_a_thread(rig: LeaseRig) -> None:
+    """Each node can claim thousands of them."""
+    with patch.object(rig.store, "read_in_thread", side_effect=LookupError), pytest.raises(LookupError):
+        await rig.leases._lift_all()

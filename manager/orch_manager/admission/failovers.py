@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from orch_manager.state.backups import volumes_of_records
+from collections.abc import Iterable
+
 from orch_manager.state.pods import pod_services
 from orch_manager.state.protection import has_enough_managers, policies_of
 from orch_manager.state.queries import name_of
@@ -18,8 +19,8 @@ from orch_proto.objects_pb2 import Node, Service, Volume
 from orch_rpc.errors import FailedPrecondition
 
 
-def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
-    """Checks the cluster for a volume that gets `failover`.
+def check_new_failover(reader: StoreReader, record: Volume, volumes: Iterable[str], what: str) -> None:
+    """Checks the cluster for a record that gets `failover`, and the volumes that it stands for.
 
     Raises:
         FailedPrecondition: it has too few managers, or a manager or the volume's node knows no leases.
@@ -28,7 +29,7 @@ def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
     if not has_enough_managers(reader):
         why = f"{asks}, which needs {defaults.FAILOVER_MANAGERS} managers: its users stop answering without a quorum"
         raise FailedPrecondition(what, why, "add managers with `orch node promote NODE`, or use standby alone")
-    copies = (copy for name in volumes_of_records(reader, record) for copy in copies_of(reader, name))
+    copies = (copy for name in volumes for copy in copies_of(reader, name))
     involved = {copy.node_id for copy in copies if copy.state == CURRENT}
     involved.update(node.id for node in reader.find(Node, manages=True))
     nodes = filter(None, (reader.get(Node, node_id) for node_id in involved))

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
 from typing import Final
 
 from orch_manager.control_loops.scheduler.filters import Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.control_loops.scheduler.volume_affinity import broken_rule
-from orch_manager.state import queries, task_states
-from orch_manager.state.backups import volumes_of_records
+from orch_manager.state import task_states
+from orch_manager.state.backups import volumes_by_record
 from orch_manager.state.pods import pod_services
 from orch_manager.state.protection import policies_of
 from orch_manager.state.queries import name_of
@@ -64,17 +65,16 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
     texts = (_ASYNCHRONOUS, _PRICE, _LEASE, _NO_STANDBY, _TO_BTRFS, _TO_PLAIN)
     effects: dict[str, list[str]] = {text: [] for text in texts}
     obstacles: list[str] = []
-    for name, record in sorted(records.items()):
+    excluded_by = cache(partial(_excluded_nodes, after))  # a service can mount hundreds of volumes
+    on_btrfs = [name for name in records if any(is_on_btrfs(policies_of(state, name)) for state in (reader, after))]
+    for name, volumes in sorted(volumes_by_record(after, (records[name] for name in on_btrfs)).items()):
         old, new = policies_of(reader, name), policies_of(after, name)
-        if not is_on_btrfs(old) and not is_on_btrfs(new):
-            continue
         if bool(old.standby_ms) != bool(new.standby_ms):
             effects[_ASYNCHRONOUS if new.standby_ms else _NO_STANDBY].append(name)
         if new.HasField("failover") and not old.HasField("failover"):
             effects[_LEASE].append(name)
         if not is_on_btrfs(old):
             effects[_PRICE].append(name)
-        volumes = volumes_of_records(after, record)
         copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
         # A copy that was only created is converted too, once a task has started with it.
         existing = (copy for volume in volumes for copy in current_copies(after, volume))
@@ -83,7 +83,7 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
             effects[_TO_BTRFS if is_on_btrfs(new) else _TO_PLAIN].append(name)
         obstacles += list(filter(None, reasons))[:_NAMED]
         if is_on_btrfs(new):
-            obstacles += _node_warnings(after, name, new, copies)
+            obstacles += _node_warnings(after, name, new, copies, _allowed_nodes(after, name, excluded_by))
     return [text.format(f"volume {', '.join(names)}") for text, names in effects.items() if names] + obstacles
 
 
@@ -101,8 +101,9 @@ def _conversion_obstacle(reader: StoreReader, copy: VolumeCopy) -> str:
     return ""
 
 
-def _node_warnings(reader: StoreReader, name: str, spec: VolumeSpec, copies: Sequence[VolumeCopy]) -> Iterator[str]:
-    allowed = _allowed_nodes(reader, name)
+def _node_warnings(
+    reader: StoreReader, name: str, spec: VolumeSpec, copies: Sequence[VolumeCopy], allowed: Sequence[Node]
+) -> Iterator[str]:
     with_pool = {node.id for node in allowed if not pool_problem(node)}
     reasons = sorted(f"{node_name(reader, node.id)}: {pool_problem(node)}" for node in allowed if pool_problem(node))
     detail = f" ({first_few(reasons, _NAMED)})" if reasons else ""
@@ -117,11 +118,18 @@ def _node_warnings(reader: StoreReader, name: str, spec: VolumeSpec, copies: Seq
         )
 
 
-def _allowed_nodes(reader: StoreReader, name: str) -> list[Node]:
+def _allowed_nodes(reader: StoreReader, name: str, excluded_by: Callable[[str], set[str]]) -> list[Node]:
     """Returns the nodes that all users of a volume, and their pods, may run on."""
     names = {name, *slot_patterns(name)}
-    users = (service for service in queries.services(reader) if not names.isdisjoint(_sources(service)))
-    members = (each for user in users for each in pod_services(reader, user) if not each.pending_delete)
-    rules = [Requirements.from_task(task_states.new_task(each, 1, task_id="", now_ms=0)) for each in members]
+    users = (service for each in names for service in reader.find(Service, volume=each, standalone=False))
+    excluded = set[str]().union(*(excluded_by(user.id) for user in users))
     nodes = (node for node in reader.all(Node) if node.spec.availability != NODE_AVAILABILITY_DRAIN)
-    return [node for node in nodes if not any(broken_rule(each, NodeInfo(node)) for each in rules)]
+    return [node for node in nodes if node.id not in excluded]
+
+
+def _excluded_nodes(reader: StoreReader, service_id: str) -> set[str]:
+    """Returns the IDs of the nodes that a service or its pod may not run on."""
+    pod = pod_services(reader, reader.get(Service, service_id) or Service())
+    members = (each for each in pod if not each.pending_delete)
+    rules = [Requirements.from_task(task_states.new_task(each, 1, task_id="", now_ms=0)) for each in members]
+    return {node.id for node in reader.all(Node) if any(broken_rule(each, NodeInfo(node)) for each in rules)}

@@ -9,7 +9,7 @@ from orch_manager.admission import validation
 from orch_manager.admission.failovers import check_fence, check_new_failover
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
-from orch_manager.state.backups import settings_of, volumes_of_records
+from orch_manager.state.backups import settings_of, volumes_by_record
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.pods import pod_services
 from orch_manager.state.protection import policies_of
@@ -23,7 +23,7 @@ from orch_model.volumes.drivers import is_local_driver
 from orch_model.volumes.policies import POLICIES, POLICY_LABELS, SLOT, record_name
 from orch_model.volumes.protection import has_policy, is_protected, protection_noun
 from orch_proto.objects_pb2 import Service, Volume
-from orch_proto.specs_pb2 import ServiceSpec, VolumeSpec
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -42,7 +42,7 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
     """
     after = PendingState(reader)
     users: list[Service] = []
-    changed: set[str] = set()
+    changed: dict[str, Volume] = {}
     for item in written:
         after.set(type(item), item.id, item)
         if isinstance(item, Service):
@@ -50,8 +50,9 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
         elif isinstance(item, Volume):
             old = policies_of(reader, name_of(item))
             if any(policy.is_set(old) != policy.is_set(item.spec) for policy in POLICIES):
-                _check_change(reader, old, item, what)
-                changed.add(name_of(item))
+                changed[name_of(item)] = item
+    for name, volumes in volumes_by_record(reader, changed.values()).items():
+        _check_change(reader, changed[name], volumes, what)
     others = after.all(Service) if changed else []
     for service in chain(users, (each for each in others if any(name in changed for name, _ in _mounts(each.spec)))):
         if _is_lasting(service) and service.spec.task.container.mounts:
@@ -65,15 +66,16 @@ def _is_lasting(service: Service) -> bool:
     return not service.pending_delete and not service.is_retiring
 
 
-def _check_change(reader: StoreReader, old: VolumeSpec, record: Volume, what: str) -> None:
+def _check_change(reader: StoreReader, record: Volume, volumes: list[str], what: str) -> None:
+    old = policies_of(reader, name_of(record))
     if record.spec.HasField("backup") and not old.HasField("backup") and settings_of(reader) is None:
         why = f"volume {name_of(record)} asks for a backup, and the cluster has no backup target"
         raise FailedPrecondition(what, why, "an administrator sets one with: orch backup target URL")
     if record.spec.HasField("failover") and not old.HasField("failover"):
-        check_new_failover(reader, record, what)
+        check_new_failover(reader, record, volumes, what)
     if is_protected(old) or not is_protected(record.spec):
         return
-    for volume in volumes_of_records(reader, record):
+    for volume in volumes:
         nodes = sorted(node_name(reader, copy.node_id) for copy in copies_of(reader, volume) if copy.state == CURRENT)
         if len(nodes) > 1:
             noun = protection_noun(record.spec)
@@ -167,11 +169,13 @@ def write_policy_labels(
         records.append(record)
     check_policies(transaction, records, what)
     warnings = policy_warnings(transaction, records)
+    volumes = volumes_by_record(transaction, records)
+    new = (record for record in records if transaction.get(Volume, record.id) is None)
+    for name in {record.team: name_of(record) for record in new if not volumes[name_of(record)]}.values():
+        require_room(transaction, name, what)  # it counts all copies, so once for each team
     for record in records:
-        if transaction.get(Volume, record.id) is not None:
+        if transaction.get(Volume, record.id) is None:
+            transaction.create(record)
+        else:
             transaction.update(record)
-            continue
-        if not volumes_of_records(transaction, record):
-            require_room(transaction, name_of(record), what)
-        transaction.create(record)
     return warnings

@@ -20,7 +20,7 @@ from orch_manager.backups.records import record_removal
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import volumes_of_records
+from orch_manager.state.backups import volumes_by_record
 from orch_manager.state.owners import owner_of_new
 from orch_manager.state.protection import has_standby, is_volume_protected, policies_of
 from orch_manager.state.task_states import node_is_up
@@ -124,7 +124,7 @@ class VolumeCalls:
                 )
             else:
                 kept = await in_thread(self._store, partial(kept_copies, self._store, node_id, listed))
-                call.volume_prune.keep.extend(filter(VOLUME_NAME.match, kept))  # a node could send a pattern
+                call.volume_prune.keep.extend(kept)
         return [response for response in responses if response.result.HasField("error")]
 
     async def _prepare(self, call: NodeCall, nodes: Sequence[Node]) -> None:
@@ -303,8 +303,8 @@ class VolumeCalls:
                     write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
             for name in sorted({name for names in by_node.values() for name in names}):
-                await asyncio.sleep(0)  # a node decides how many there are
-                if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
+                unused = await in_thread(self._store, partial(self._unused_records, name))
+                if unused and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 
     async def _record_policies(self, call: VolumeCreateCall) -> None:
@@ -360,8 +360,9 @@ class VolumeCalls:
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
 
     def _unused_records(self, name: str) -> list[Volume]:
-        for_slots = (item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern))
-        emptied = (item for item in for_slots if not volumes_of_records(self._store, item))
+        for_slots = [item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern)]
+        volumes = volumes_by_record(self._store, for_slots)
+        emptied = (item for item in for_slots if not volumes[item.spec.annotations.name])
         records = [item for item in (*self._store.find(Volume, name=name), *emptied) if not item.stack_id]
         if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()):
             return []

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import cache
 
 from orch_manager.backups.steps import StepFailed
 from orch_manager.control_loops.data_safety.copies import users_of_copies
@@ -96,16 +98,39 @@ def mounted_together(
     `candidates` returns the copies of a volume that may join. It joins only if it has just one.
     """
     team = owner_by_name(reader, Volume, first.volume)
+
+    @cache
+    def joining(name: str) -> list[VolumeCopy]:
+        copies = candidates(name)
+        is_here = [copy.node_id for copy in copies] == [first.node_id]
+        return copies if is_here and owner_by_name(reader, Volume, name) == team else []
+
+    # Each search is a pass over all services. Two settle the usual group.
     members = [first]
-    searched = 0
-    while added := members[searched:]:  # a new member may have other users
-        searched = len(members)
-        tasks = users_of_copies(reader, [member.volume for member in added], first.node_id)
-        tasks += [example for task in tasks for example in member_examples(reader, task)]
-        mounted = {name for task in tasks for name in local_volumes(task)}
-        for name in sorted(mounted.difference(each.volume for each in members)):
-            copies = candidates(name)
-            is_here = [copy.node_id for copy in copies] == [first.node_id]
-            if is_here and owner_by_name(reader, Volume, name) == team:
-                members.append(copies[0])
+    for _ in range(2):
+        searched = [member.volume for member in members]
+        members = _linked(reader, members, searched, joining)
+        if len(members) == len(searched):
+            return members
+    # A chain of services would need one for each link, so the last one covers all that could join.
+    searched = [copy.volume for copy in reader.find(VolumeCopy, node_id=first.node_id) if joining(copy.volume)]
+    return _linked(reader, members, searched, joining)
+
+
+def _linked(
+    reader: StoreReader, known: list[VolumeCopy], searched: Collection[str], joining: Callable[[str], list[VolumeCopy]]
+) -> list[VolumeCopy]:
+    """Returns the known members of a group, and those that the users of the searched volumes link to them."""
+    pods: defaultdict[str, list[set[str]]] = defaultdict(list)
+    for task in users_of_copies(reader, searched, known[0].node_id):
+        mounted = {name for each in (task, *member_examples(reader, task)) for name in local_volumes(each)}
+        for name in local_volumes(task):
+            pods[name].append(mounted)
+    members = list(known)
+    seen = {member.volume for member in members}
+    for member in members:  # the list grows, because a member may have other users
+        for mounted in pods[member.volume]:
+            members.extend(copy for name in sorted(mounted - seen) for copy in joining(name))
+            seen |= mounted
+            mounted.clear()  # its other volumes need not go through it again
     return members

@@ -40,6 +40,12 @@ def has_failover(reader: StoreReader, copy: VolumeCopy) -> bool:
     return is_usable(copy) and policies_of(reader, copy.volume).HasField("failover")
 
 
+def _nodes_with_fences(reader: StoreReader) -> set[str]:
+    """Returns the nodes that are up, and may have a fence. Just after an election, they may have no session yet."""
+    copies = (copy for copy in reader.all(VolumeCopy) if copy.is_leased or has_failover(reader, copy))
+    return {copy.node_id for copy in copies if node_is_up(reader.get(Node, copy.node_id))}
+
+
 class Leases:
     """The leases that this manager has granted. It relies on nothing from before its election."""
 
@@ -275,9 +281,7 @@ class Leases:
 
     async def _lift_all(self, *, but: str = "") -> list[str]:
         """Returns the names of the nodes that have not lifted their fences in time."""
-        copies = (copy for copy in self._store.all(VolumeCopy) if copy.is_leased or has_failover(self._store, copy))
-        # Just after an election, a node that is up may have no session yet.
-        nodes = {copy.node_id for copy in copies if node_is_up(self._store.get(Node, copy.node_id))} - {but}
+        nodes = await self._store.read_in_thread("", partial(_nodes_with_fences, self._store)) - {but}
         self._unlifted |= nodes
         for node_id in nodes:
             self.prompt(node_id)

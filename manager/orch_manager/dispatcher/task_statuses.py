@@ -66,7 +66,7 @@ def _shorten_status(task: Task) -> None:
     if status.ports:
         del status.ports[len(task.endpoint.ports) :]
     if status.subvolumes:
-        status.subvolumes[:] = [volume for volume in local_volumes(task) if volume in status.subvolumes]
+        status.subvolumes[:] = sorted(set(status.subvolumes).intersection(local_volumes(task)))
     if status.ByteSize() <= defaults.HEALTH_OUTPUT_BYTES:
         return
     texts = ((status, "message"), (status, "error"), (status, "notice"))

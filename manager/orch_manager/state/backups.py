@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.protection import policies_of
 from orch_manager.store.tables import StoreReader
@@ -22,15 +24,21 @@ def policy_of(reader: StoreReader, volume: str) -> BackupPolicy | None:
 
 
 def volumes_of_records(reader: StoreReader, *records: Volume) -> list[str]:
-    """Returns the volumes with a copy that records stand for: their own, or one for each slot if a name has that.
+    """Returns the `volumes_by_record` as one sorted list."""
+    return sorted({volume for volumes in volumes_by_record(reader, records).values() for volume in volumes})
 
-    Such a name costs a pass over all copies, so pass many records at once.
+
+def volumes_by_record(reader: StoreReader, records: Iterable[Volume]) -> dict[str, list[str]]:
+    """Returns the volumes with a copy that each record's name stands for: its own, or one for each slot.
+
+    A name with a slot costs a pass over all copies, so pass many records at once.
     """
     teams = {record.spec.annotations.name: record.team for record in records}
-    volumes = {name for name in teams if SLOT not in name and reader.find(VolumeCopy, volume=name)}
+    volumes = {name: [name] if SLOT not in name and reader.find(VolumeCopy, volume=name) else [] for name in teams}
     if prefixes := tuple({name.partition(SLOT)[0] for name in teams if SLOT in name}):
-        for volume in {copy.volume for copy in reader.all(VolumeCopy) if copy.volume.startswith(prefixes)}:
+        for volume in sorted({copy.volume for copy in reader.all(VolumeCopy) if copy.volume.startswith(prefixes)}):
             owner = owner_by_name(reader, Volume, volume)
-            if any(teams.get(pattern) == owner for pattern in slot_patterns(volume)):
-                volumes.add(volume)
-    return sorted(volumes)
+            for pattern in slot_patterns(volume):
+                if teams.get(pattern) == owner:
+                    volumes[pattern].append(volume)
+    return volumes

@@ -16,7 +16,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from orch_manager.state import queries, task_states
+from orch_manager.state import task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -138,7 +138,7 @@ def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
 
 def _has_only_global_users(reader: StoreReader, volume: str) -> bool:
     """Considers the services, whose tasks may not have started, and the replicas, whose services may be gone."""
-    users = [service for service in queries.services(reader) if volume in volume_sources(service.spec.task)]
+    users = reader.find(Service, volume=volume, standalone=False)
     slots = {slot for copy in copies_of(reader, volume) for entry in copy.replicas for slot in entry.slots}
     return bool(users or slots) and all(map(is_global, users)) and slots <= {0}
 

@@ -334,7 +334,7 @@ def suitable_targets(
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
     # A service that has not started with the data does not depend on it yet, but its constraints apply to it.
-    revisions = [_user_revisions(reader, [volume]) for volume in volumes]
+    revisions = _revisions_per_volume(reader, volumes)
     needs_pool = any(is_on_btrfs(policies_of(reader, volume)) for volume in volumes)
     found = []
     for_stable = []
@@ -343,6 +343,7 @@ def suitable_targets(
         name = info.node.description.hostname
         copies = [copy_on(reader, each, info.node.id) for each in volumes]
         kept = next((copy for copy in copies if copy and must_keep(copy.state)), None)
+        excluding = next((each[0].service_name for each in revisions if _all_exclude(each, info.node)), "")
         reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
         if reason and info.node.id not in avoided and _meets_constraints(info.node, (task for task, _ in tasks)):
             # Shown before the nodes that a constraint excludes, which were never meant to have the volume.
@@ -357,11 +358,11 @@ def suitable_targets(
         elif needs_pool and (problem := pool_problem(info.node)):
             obstacles.append(_Rejection(0, f"{name} cannot take a volume on btrfs ({problem})", "add a node"))
         elif obstacle := _obstacle(tasks, info, needs_room=needs_room):
-            if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
+            if not excluding and _suits_stable(reader, (task for task, _ in tasks), info.node.id):
                 for_stable.append((info.total, name, info.node.id))
             obstacles.append(_Rejection(0, *obstacle))
-        elif excluding := [each[0].service_name for each in revisions if _all_exclude(each, info.node)]:
-            obstacles.append(_Rejection(1, f"{excluding[0]} may not run on {name}", "add a node"))
+        elif excluding:
+            obstacles.append(_Rejection(1, f"{excluding} may not run on {name}", "add a node"))
         elif broken := first_violated(constraints, info.node):
             obstacles.append(
                 _Rejection(1, f"{name} does not meet its team's constraint {broken}", "add a node, or name one")
@@ -436,6 +437,24 @@ def _excluding_service(reader: StoreReader, volumes: Collection[str], node_id: s
 def _user_revisions(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
     tasks = list(_future_users(reader, volumes))
     return [*tasks, *_with_stable_placement(reader, tasks)]
+
+
+def _revisions_per_volume(reader: StoreReader, volumes: Collection[str]) -> list[list[Task]]:
+    """Returns the `_user_revisions` of each volume, in one pass. Volumes with the same users share an entry."""
+    wanted = frozenset(volumes)
+    survey = Survey(reader)
+    user_ids: dict[str, list[str]] = {volume: [] for volume in volumes}
+    revisions = {}
+    for service in (each for each in queries.services(reader) if each.spec.task.container.mounts):
+        example = task_states.new_task(service, 1, task_id="", now_ms=0)
+        mounted = set(local_volumes(example))
+        if not wanted <= mounted:  # a name may contain the number of a later slot
+            mounted.update(name for each in survey.replicas(service, wanted) for name in local_volumes(each.task))
+        if mounted & wanted:
+            revisions[service.id] = [example, *_with_stable_placement(reader, [example])]
+        for volume in mounted & wanted:
+            user_ids[volume].append(service.id)
+    return [[task for key in keys for task in revisions[key]] for keys in dict.fromkeys(map(tuple, user_ids.values()))]
 
 
 def _all_exclude(tasks: Sequence[Task], node: Node) -> bool:

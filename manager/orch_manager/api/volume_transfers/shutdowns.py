@@ -56,19 +56,21 @@ async def hand_over_volumes(parts: LeaderParts, node_id: str) -> list[str]:
             failures.append(str(error) or f"the last snapshot of {', '.join(group.volumes)} took too long")
 
     async with TaskGroup() as tasks:
-        for group in await store.read_in_thread("", lambda: _groups_on(store, node_id)):
+        for group in await store.read_in_thread(node_id, lambda: _groups_on(store, node_id)):
             tasks.create_task(hand_over(group), name="volume-handover")
     return failures
 
 
 def _groups_on(reader: StoreReader, node_id: str) -> list[StandbyGroup]:
-    groups = {}
+    groups = []
+    seen: set[str] = set()
     for copy in reader.find(VolumeCopy, node_id=node_id):
-        if copy.standby.node_id:
+        if copy.standby.node_id and copy.volume not in seen:
             with suppress(FailedPrecondition):  # it no longer asks for a standby
                 group = group_of(reader, copy.volume)
-                groups[group.volumes] = group
-    return [group for group in groups.values() if group.node_id == node_id and group.standby.node_id]
+                groups.append(group)
+                seen.update(group.volumes)
+    return [group for group in groups if group.node_id == node_id and group.standby.node_id]
 
 
 async def _hand_over(parts: LeaderParts, group: StandbyGroup) -> None:

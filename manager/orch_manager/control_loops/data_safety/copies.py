@@ -29,7 +29,7 @@ def users_of_copies(
         node_id: their node, which may have been removed.
         with_hindered: also those that own none of the copies, and cannot or will not run there as things are.
     """
-    names = set(volumes)
+    names = frozenset(volumes)
     if not names:
         return []
     found = {(task.service_name, task.slot): task for task in _tasks_on_node(reader, names, node_id)}
@@ -57,7 +57,7 @@ def users_of_copies(
     return users
 
 
-def _tasks_on_node(reader: StoreReader, volumes: set[str], node_id: str) -> Iterator[Task]:
+def _tasks_on_node(reader: StoreReader, volumes: frozenset[str], node_id: str) -> Iterator[Task]:
     for task in reader.find(Task, node_id=node_id):
         # A stopped container needs its volumes for its next run.
         is_user = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))

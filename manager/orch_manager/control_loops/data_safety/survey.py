@@ -9,7 +9,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import islice
 
 from orch_manager.control_loops.scheduler.filters import Requirements
@@ -96,6 +96,10 @@ def _example(service: Service, slot: int) -> Task:
     return task_states.new_task(service, slot, task_id="", now_ms=0)
 
 
+def _numbers_in(volumes: frozenset[str]) -> set[int]:
+    return {int(number) for volume in volumes for number in re.findall(r"\d+", volume)}
+
+
 class Survey:
     """The replicas and their data in one state, such as the one that a write would leave. It must not change."""
 
@@ -104,6 +108,7 @@ class Survey:
         #: For each volume that is loaded, the nodes with a current copy.
         self._holders: dict[str, set[str]] = {}
         self._suitable: dict[tuple[Requirements, ...], list[Node]] = {}
+        self._numbers_in = cache(_numbers_in)
 
     def replicas(self, service: Service, volumes: Collection[str] = ()) -> Iterator[Replica]:
         """Yields the replicas of a service that follows its data. One that is scaled to 0 still has its first.
@@ -203,7 +208,7 @@ class Survey:
         if is_named:
             return list(slots)
         # A name that differs by slot contains the slot's number, so thousands of others need not be tried.
-        numbers = {int(number) for volume in volumes for number in re.findall(r"\d+", volume)}
+        numbers = self._numbers_in(frozenset(volumes))
         return sorted(number for number in {1, *numbers} if number in slots)
 
     def _suitable_nodes(self, rules: tuple[Requirements, ...]) -> list[Node]:
