@@ -563,3 +563,17 @@ async def test_a_plan_stops_copying_guards_that_could_not_be_stored(world: World
     ):
         await world.call("PlanStack", request, READER)
     assert copy.call_count == 5
+
+
+@simulated
+async def test_too_many_routes_are_refused_before_any_is_admitted(world: World) -> None:
+    """No team's limit applies to a reader's plan, whose cost grows with its hosts times its services."""
+    request = world.request(web=web(f"{OFFICE}, b.test"), api=API)
+    with patch.object(defaults, "STACK_ROUTES", 3):
+        await world.call("PlanStack", request, READER)
+    with patch.object(defaults, "STACK_ROUTES", 2), patch("orch_manager.admission.services.admit_routes") as admit:
+        with pytest.raises(InvalidArgument, match="3 routes in total and the limit is 2"):
+            await world.call("PlanStack", request, READER)
+        with pytest.raises(InvalidArgument, match="3 routes in total and the limit is 2"):
+            await world.call("ApplyStack", request)
+    admit.assert_not_called()

@@ -76,6 +76,9 @@ def stack(spec: StackSpec) -> Problems:
             "letters, digits, _ and -, starting with a letter or digit"
         )
     yield from stack_size_problems(spec)
+    if (routes := sum(len(item.endpoint.routes) for item in spec.services)) > defaults.STACK_ROUTES:
+        yield f"the services have {routes} routes in total and the limit is {defaults.STACK_ROUTES}: split the stack"
+        return
     kept = set(spec.kept_secrets)
     parts: tuple[tuple[str, Any, Any], ...] = (
         ("service", spec.services, lambda item: service(item, spec.name)),
