@@ -9,7 +9,7 @@ import time
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -309,6 +309,20 @@ async def test_a_line_that_waits_holds_little_more_than_its_text(world: World) -
     (held,) = (line for call in add.call_args_list for line in call.args[2])
     assert held.ByteSize() < 100
     assert held is not padded
+
+
+@in_world
+async def test_few_batches_wait_for_a_stalled_client(world: World) -> None:
+    """A compromised node can make each of them as large as a message."""
+    batch = LogLines(lines=[LogLine(stream="stdout", task_id="t", line=bytes(defaults.REQUEST_BYTES // 2))])
+    unsent = iter([batch] * 20)
+    world.second = cast("Any", unsent)
+    api = StreamApi(world.cluster.store, cast("Any", world), cast("Any", None), "node0")
+    calling_as(LOCAL)
+    async with aclosing(api.logs(LogsRequest(targets=["shop_web"]))) as batches:
+        await anext(batches)
+        await asyncio.sleep(5)
+    assert 10 <= len(list(unsent)) < 20
 
 
 def test_reports_of_expiry_do_not_pile_up() -> None:

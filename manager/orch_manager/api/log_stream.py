@@ -27,8 +27,8 @@ from orch_rpc.batching import log_batches
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support.clock import now_unix_ms
 
-#: The number of log batches buffered for a slow client.
-_QUEUE_BATCHES: Final = 64
+#: The number of log batches buffered for a slow client. A compromised node can make each as large as a message.
+_QUEUE_BATCHES: Final = 4
 _LINES_PER_TURN: Final = 4000
 #: How many of the nodes that have none of the tasks are asked at once.
 _OTHER_NODES: Final = 64
