@@ -127,6 +127,8 @@ def _fill(field: Any, many: Many, count: int, holder: Any) -> None:
             entries.append(f"name{number}")
         elif kind.type == kind.TYPE_STRING:
             entries.append(entries[0] if entries else "a")
+        elif kind.type == kind.TYPE_BYTES:
+            entries.append(entries[0] if entries else b"a")
         else:
             entries.append(1)
 
