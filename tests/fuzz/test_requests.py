@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 _PARTS = 32
-#: The cases with 10,000 replicas or completions, and the stacks of `large_stacks`.
-_LARGEST = r"(replicas|total_completions) = 10000$|Stack spec = \w+$"
+#: The cases with 10,000 replicas or completions, those with 8,192 ports, and the stacks of `large_stacks`.
+_LARGEST = r"(replicas|total_completions) = 10000$|endpoint\.ports = most|Stack spec = \w+$"
 
 
 def fuzz(*arguments: str) -> None:
