@@ -19,7 +19,7 @@ from orch_support.text import first_few
 #: The form of the state that this version writes. A manager converts older forms, and rejects newer ones.
 SCHEMA_VERSION: Final = 2
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
-SCHEMA_RELEASE: Final = "0.2.0.dev0"
+SCHEMA_RELEASE: Final = "0.2.0"
 #: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
 AGENT_PROTOCOL_VERSION: Final = 5
 #: The first protocol version whose nodes know teams.
