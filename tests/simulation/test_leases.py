@@ -20,6 +20,7 @@ from orch_manager.standbys.groups import StandbyGroup, group_of
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, new_copy
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import LeaseRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, StackSpec
@@ -463,3 +464,13 @@ async def test_a_pause_searches_the_copies_in_a_thread(rig: LeaseRig) -> None:
     """Each node can claim thousands of them."""
     with patch.object(rig.store, "read_in_thread", side_effect=LookupError), pytest.raises(LookupError):
         await rig.leases._lift_all()
+
+
+@simulated
+async def test_a_node_gets_no_more_leases_than_it_may_report(rig: LeaseRig) -> None:
+    """Its marks survive a reboot, so the leader would refuse each of its sessions from then on."""
+    rig.cut()
+    session = rig.attach(OLD)
+    others = [f"other{number}" for number in range(defaults.FOUND_VOLUME_COPIES)]
+    for marked, renewed in ((others, []), (others[1:], [VOLUME]), ([*others[1:], VOLUME], [VOLUME])):
+        assert (await rig.leases.answer(session, LeaseRequest(marked=marked))).renewed == renewed

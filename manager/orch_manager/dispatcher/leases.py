@@ -149,7 +149,10 @@ class Leases:
         # Nothing is awaited from here on, so `end` either prevents this renewal or knows its time.
         wanted = self._wanted(self._store, node_id, eligible)
         answer = LeaseAnswer(duration_ms=defaults.LEASE_MS)
-        for volume in sorted(wanted.union(request.marked)):
+        # The node reports all its marks in each request, and one with too many would end its session.
+        room = defaults.FOUND_VOLUME_COPIES - len(request.marked)
+        new = sorted(wanted.difference(request.marked))[:room]
+        for volume in sorted({*request.marked, *new}):
             copy = copy_on(self._store, volume, node_id) or VolumeCopy()
             may_go = volume in unleased and volume not in wanted
             if volume in self._stopped or copy.hold.is_failover:
