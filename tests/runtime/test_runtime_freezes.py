@@ -87,10 +87,10 @@ def test_agent_freezes_only_the_users_and_only_for_max_pause(node: RuntimeNode, 
     user = _run(node, client)
     neighbour = _run(node, client)
     worker = MagicMock(controllers={each.id: MagicMock(task=Task(id=each.id)) for each in (user, neighbour)})
-    freezer = TaskFreezer(node.root / names.SOCKET_NAME, worker, FreezeGate(), lambda task, _volume: task.id == user.id)
+    freezer = TaskFreezer(node.root / names.SOCKET_NAME, worker, FreezeGate(), lambda task: {task.id})
 
     def run_frozen(work: Callable[[], Awaitable[None]], max_pause_ms: int) -> Pause:
-        return asyncio.run(freezer.run_frozen(["data"], work, max_pause_ms))
+        return asyncio.run(freezer.run_frozen([user.id], work, max_pause_ms))
 
     async def look() -> None:
         assert _is_frozen(user)

@@ -176,7 +176,7 @@ class LeaseRig:
             self._folder / "saved",
             self,  # type: ignore[arg-type]
             users=lambda: self.users,
-            mounts=lambda _task, volume: volume == VOLUME,
+            named_volumes=lambda _task: {VOLUME},
             adopted=lambda: asyncio.sleep(0),
         )
         self._tasks["daemon"] = asyncio.create_task(self.node.run())

@@ -64,7 +64,7 @@ class NodeLeases:
         saved: the file for the ends of the leases.
         network: the link to the network process.
         users: returns the controllers of all tasks.
-        mounts: returns whether a task mounts a volume.
+        named_volumes: returns the volumes that a task mounts.
         adopted: waits until `users` includes the tasks of the previous daemon.
     """
 
@@ -75,14 +75,14 @@ class NodeLeases:
         network: PacketLink,
         *,
         users: Callable[[], Iterable[User]],
-        mounts: Callable[[Task, str], bool],
+        named_volumes: Callable[[Task], set[str]],
         adopted: Callable[[], Awaitable[object]],
     ) -> None:
         self._marks = marks
         self._saved = saved
         self._network = network
         self._users = users
-        self._mounts = mounts
+        self._named_volumes = named_volumes
         self._adopted = adopted
         self._on_disk = {path.name for path in marks.glob("*") if VOLUME_NAME.match(path.name)}
         known = self._read_saved() if self._on_disk else {}
@@ -134,7 +134,9 @@ class NodeLeases:
         for volume in filter(VOLUME_NAME.match, answer.renewed):
             self._until_ms[volume] = sent_ms + answer.duration_ms
         # The users of a replaced copy stay fenced until they have stopped.
-        unused = [volume for volume in answer.replaced if not self._namespaces_of([volume])]
+        unused = set(answer.replaced)
+        if unused:
+            unused -= self._volumes_of([user for user in self._users() if user.has_network], unused)
         for volume in (*answer.lifted, *unused):
             self._until_ms.pop(volume, None)
             self._fenced.discard(volume)
@@ -178,9 +180,9 @@ class NodeLeases:
         if not self._until_ms:
             return
         async with self._lock:
-            namespaces = self._namespaces_of(self._until_ms)
+            namespaces = self._namespaces()
             owner = next((key for key, members in namespaces.items() if user in members), None)
-            if owner is None:
+            if owner is None or not self._volumes_of(namespaces[owner], self._until_ms):
                 return
             members = namespaces[owner]
             if bypass := self._bypass(members):
@@ -234,16 +236,20 @@ class NodeLeases:
             member.tracker.record_fence(min(ended, default=""))
 
     def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[User]]:
-        """Returns all tasks in each network namespace that has a user of these volumes, by the task that owns it."""
+        """Returns the `_namespaces` that have a user of these volumes."""
+        return {owner: users for owner, users in self._namespaces().items() if self._volumes_of(users, volumes)}
+
+    def _namespaces(self) -> dict[str, list[User]]:
+        """Returns all tasks in each network namespace, by the task that owns it."""
         members = defaultdict(list)
         partners = {user.task.id: user.task.partner_task_id for user in self._users()}
         for user in self._users():
             if user.has_network:
                 members[_namespace_owner(user.task.id, partners)].append(user)
-        return {owner: users for owner, users in members.items() if self._volumes_of(users, volumes)}
+        return members
 
-    def _volumes_of(self, members: Collection[User], volumes: Iterable[str]) -> list[str]:
-        return [volume for volume in volumes if any(self._mounts(member.task, volume) for member in members)]
+    def _volumes_of(self, members: Collection[User], volumes: Collection[str]) -> set[str]:
+        return {volume for member in members for volume in self._named_volumes(member.task) if volume in volumes}
 
     def _bypass(self, members: Collection[User]) -> str:
         if not self._volumes_of(members, self._until_ms):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from orch_agent.task.kept_containers import KeptContainers
-from orch_agent.task.setup.mounts import mounts_volume
+from orch_agent.task.setup.mounts import mounts_volume, named_volumes
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.worker.worker import Worker
 from orch_model.templates.placeholders import NodeFacts, container_key, slot_name
@@ -58,13 +58,18 @@ class InUse:
         return sorted(
             slot_name(each.task)
             for each in list(self._worker().controllers.values())
-            if not each.is_finished and self.mounts(each.task, volume)
+            if not each.is_finished and self._mounts(each.task, volume)
         )
 
-    def mounts(self, task: Task, volume: str) -> bool:
-        """Returns whether a task mounts a volume."""
+    def named_volumes(self, task: Task) -> set[str]:
+        """Returns the volumes that a task mounts. Anonymous ones, which have no policies, may be missing."""
+        return self._prepared_volumes(task) | named_volumes(task, self._node())
+
+    def _mounts(self, task: Task, volume: str) -> bool:
+        return volume in self._prepared_volumes(task) or mounts_volume(task, volume, self._node())
+
+    def _prepared_volumes(self, task: Task) -> set[str]:
+        """Their names may come from an earlier name of the node."""
         controller = self._worker().controllers.get(task.id)
         prepared = controller.prepared if controller else None
-        if prepared and volume in prepared.volumes.values():
-            return True  # its name may come from an earlier name of the node
-        return mounts_volume(task, volume, self._node())
+        return set(prepared.volumes.values()) if prepared else set()

@@ -1,16 +1,22 @@
 """Determining which volumes a task uses."""
 
+import asyncio
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from orch_agent.backups.snapshots.freezing import TaskFreezer
 from orch_agent.errors import TaskFailure
+from orch_agent.task.freeze_gate import FreezeGate
+from orch_agent.task.leases import NodeLeases
 from orch_agent.task.setup.mounts import build_mounts, mounts_volume
 from orch_agent.volumes.errors import VolumeInUse
 from orch_agent.volumes.store import VolumeStore
-from orch_model.templates.placeholders import NodeFacts
+from orch_agent.worker.in_use import InUse
+from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.anonymous import anonymous_name
+from orch_proto.dispatcher_pb2 import LeaseAnswer
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 
@@ -50,3 +56,29 @@ def test_a_host_that_joins_mounts_its_earlier_data_only_if_the_managers_expect_i
         build_mounts(task, image, (), node=node, volumes=volumes, mounted={}, binds={})
     task.expected_volumes["data"] = 0
     assert build_mounts(task, image, (), node=node, volumes=volumes, mounted={}, binds={})
+
+
+@pytest.mark.parametrize("work", ["fence", "replace", "freeze"])
+def test_mounts_are_not_expanded_again_for_each_volume(tmp_path: Path, work: str) -> None:
+    """A team chooses both numbers, and this work runs on the daemon's event loop."""
+    task, names = Task(id="t1", slot=1), [f"v{number}-1" for number in range(50)]
+    for number, name in enumerate(names):
+        task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"v{number}-" + "{{.Task.Slot}}")
+        (tmp_path / name).touch()
+    user, network = Mock(task=task, prepared=None), AsyncMock()
+    worker = Mock(controllers={task.id: user})
+    mounted = InUse(lambda: NodeFacts("n1", "one"), lambda: worker, Mock(), Mock()).named_volumes
+    leases = NodeLeases(
+        tmp_path, tmp_path / ".saved", network, users=lambda: [user], named_volumes=mounted, adopted=Mock()
+    )
+    with patch("orch_agent.task.setup.mounts.expand", wraps=expand) as expanding:
+        if work == "fence":
+            asyncio.run(leases.fence_before_start(user))
+            network.call.assert_awaited_once()
+        elif work == "replace":
+            leases._accept(LeaseAnswer(replaced=names), 0)
+            assert leases._until_ms.keys() == set(names)
+        else:
+            freezer = TaskFreezer(tmp_path, worker, FreezeGate(), mounted)
+            asyncio.run(freezer.run_frozen([f"other-{name}" for name in names], AsyncMock(), 1))
+    assert 0 < expanding.call_count < 10 * len(names)

@@ -40,16 +40,16 @@ class TaskFreezer:
         runtime_socket: the supervisor's socket.
         worker: has the node's tasks.
         gate: the one that their controllers use.
-        mounts: returns whether a task mounts a volume.
+        named_volumes: returns the volumes that a task mounts.
     """
 
     def __init__(
-        self, runtime_socket: Path, worker: Worker, gate: FreezeGate, mounts: Callable[[Task, str], bool]
+        self, runtime_socket: Path, worker: Worker, gate: FreezeGate, named_volumes: Callable[[Task], set[str]]
     ) -> None:
         self._runtime_socket = runtime_socket
         self._worker = worker
         self._gate = gate
-        self._mounts = mounts
+        self._named_volumes = named_volumes
 
     async def run_frozen(self, volumes: Sequence[str], work: Callable[[], Awaitable[None]], max_pause_ms: int) -> Pause:
         """Runs `work` while no task can write to the volumes. If none of their users runs, it may take any time.
@@ -59,7 +59,7 @@ class TaskFreezer:
         """
 
         def is_user(task: Task) -> bool:
-            return any(self._mounts(task, volume) for volume in volumes)
+            return not self._named_volumes(task).isdisjoint(volumes)
 
         if not self._worker.has_adopted_tasks:
             raise VolumeError("the node is still starting", "try again")

@@ -50,7 +50,7 @@ def create_relay(
     """Returns the server for streams: logs, images, builds, volumes, backups and containers."""
     controllers = worker.controllers
     file_calls = FileCalls(worker, context, record_file_event)
-    freezer = TaskFreezer(runtime_socket, worker, context.freezes, stores.in_use.mounts)
+    freezer = TaskFreezer(runtime_socket, worker, context.freezes, stores.in_use.named_volumes)
     snapshotter = BtrfsSnapshotter(stores.volumes, freezer, RsyncSnapshotter(stores.volumes, freezer))
     return RelayServer(
         node_id=context.node_id,

@@ -83,7 +83,7 @@ def create_task_context(
         options.run_dir / "leases.json",
         network.link,
         users=lambda: worker().controllers.values(),  # noqa: PLW0108 -- the worker is created later
-        mounts=stores.in_use.mounts,
+        named_volumes=stores.in_use.named_volumes,
         adopted=lambda: worker().wait_until_adopted(),
     )
     context = TaskContext(

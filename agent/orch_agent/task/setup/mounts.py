@@ -46,12 +46,15 @@ def with_files(mounts: Sequence[Mount], files: Sequence[BindFile]) -> tuple[Moun
     return (*mounts, *(bind_file(file) for file in files if file.target not in taken))
 
 
+def named_volumes(task: objects.Task, node: NodeFacts) -> set[str]:
+    """Returns the volumes that a task's spec names."""
+    mounts = (mount for mount in task.spec.container.mounts if mount.type == types.MOUNT_TYPE_VOLUME)
+    return {expand(mount.source, task, node) for mount in mounts}
+
+
 def mounts_volume(task: objects.Task, volume: str, node: NodeFacts) -> bool:
     """Returns whether a task mounts a volume, through either its spec or its image."""
-    return volume.startswith(anonymous_prefix(container_key(task))) or any(
-        mount.type == types.MOUNT_TYPE_VOLUME and expand(mount.source, task, node) == volume
-        for mount in task.spec.container.mounts
-    )
+    return volume.startswith(anonymous_prefix(container_key(task))) or volume in named_volumes(task, node)
 
 
 def expanded_file_system(mount: types.Mount, task: objects.Task, node: NodeFacts) -> FileSystem | None:
