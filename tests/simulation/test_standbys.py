@@ -8,17 +8,19 @@ from unittest.mock import patch
 
 import pytest
 
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.standbys.groups import group_of, record_standby
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id
-from orch_manager.state.volume_copies import LEFT_BEHIND, new_copy, record_restored
+from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, new_copy, record_restored
+from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
-from orch_proto.node_pb2 import SnapshotCall
+from orch_proto.node_pb2 import NodeCall, NodeCallResult, SnapshotCall
 from orch_proto.objects_pb2 import VolumeStandby
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
-from orch_rpc.errors import FailedPrecondition, NotFound
+from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
 from simulation.client_rig import client
 from simulation.cluster import service as service_spec
 from simulation.standby_rig import PERIOD_S, Pools, with_pools
@@ -321,3 +323,28 @@ async def test_a_standby_keeps_to_the_constraints_of_a_service_that_has_not_star
     )
     await asyncio.sleep(20)
     assert set(pools.holders("imported")) == {"node1", "node2"}
+
+
+@long
+@with_pools
+async def test_a_node_that_is_silent_about_removed_keys_holds_up_no_standby(pools: Pools) -> None:
+    """The leader asks it about each of those volumes, and each call takes until its timeout."""
+    ask = NodeCallClient.ask
+
+    async def ask_in_vain(calls: NodeCallClient, node_id: str, call: NodeCall) -> NodeCallResult:
+        if node_id != "node1":
+            return await ask(calls, node_id, call)
+        await asyncio.sleep(defaults.NODE_CALL_TIMEOUT_MS / 1000)
+        raise Unavailable("cannot query node1", "it does not answer")
+
+    def add_copies(transaction: Transaction) -> None:
+        for number in range(50):
+            copy = new_copy(f"other{number}", "node1")
+            copy.state, copy.is_subvolume, copy.standby.node_id = CURRENT, True, "node0"
+            transaction.create(copy)
+
+    await pools.deploy(wait_s=5)
+    with patch.object(NodeCallClient, "ask", ask_in_vain):
+        await pools.cluster.store.update(add_copies, reason="test")
+        await asyncio.sleep(2 * PERIOD_S)
+    assert pools.age_s() < PERIOD_S + 5

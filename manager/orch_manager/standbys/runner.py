@@ -108,6 +108,8 @@ class _Runner:
         #: What `_note_changes` has not seen yet: the starts of the volume names in mounts, and IDs of nodes.
         self._changed_sources: set[str] = set()
         self._changed_nodes: set[str] = set()
+        #: The nodes that `_clear` is asking.
+        self._clearing: set[str] = set()
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
@@ -182,9 +184,7 @@ class _Runner:
         self._note_changes()
         leads_ms = {volume: attempts.duration_ms for volume, attempts in self._attempts.items()}
         due_ms, unwanted = await self._store.read_in_thread("", partial(self._survey, list(self._copy_ids), leads_ms))
-        unwanted = [copy_id for copy_id in unwanted if await self._is_on_disk(copy_id)]
-        if unwanted:
-            await self._write("cannot remove a standby", partial(_clear_standbys, unwanted))
+        self._start_clearing(unwanted)
         self._attempts = {volume: each for volume, each in self._attempts.items() if volume in due_ms}
         self._changed &= due_ms.keys()
         wait_s = _IDLE_S
@@ -202,6 +202,27 @@ class _Runner:
                 seen.update(await self._start(volume, is_due=left_s <= 0))
                 wait_s = min(wait_s, max(left_s, 1))
         return wait_s
+
+    def _start_clearing(self, copy_ids: Collection[str]) -> None:
+        """Each node has a task of its own, so one that does not answer holds up no snapshot."""
+        by_node = defaultdict(list)
+        for copy_id in copy_ids:
+            by_node[copy_id.partition("/")[0]].append(copy_id)
+        for node_id in by_node.keys() - self._clearing:
+            self._clearing.add(node_id)
+            self._tasks.create_task(self._clear(node_id, by_node[node_id]), name="standby-removal")
+
+    async def _clear(self, node_id: str, copy_ids: Collection[str]) -> None:
+        """Removes the standbys of a node's copies from the record. A later survey makes up for a failure."""
+        try:
+            with CancellationGuard():
+                if on_disk := [copy_id for copy_id in copy_ids if await self._is_on_disk(copy_id)]:
+                    await self._write("cannot remove a standby", partial(_clear_standbys, on_disk))
+        except OrchError as error:
+            _log.warning("standby.planning_failed", reason=error)
+        except Exception as error:  # the next leader would fail on the same state
+            _log.exception("standby.planning_failed", error)
+        self._clearing.discard(node_id)
 
     async def _is_on_disk(self, copy_id: str) -> bool:
         """Asks a copy's node. One that is up may have lost its pool, and the standby is then all that is left."""
