@@ -176,7 +176,7 @@ class LeaseRig:
             self._folder / "saved",
             self,  # type: ignore[arg-type]
             users=lambda: self.users,
-            named_volumes=lambda _task: {VOLUME},
+            named_volumes=lambda _task: frozenset({VOLUME}),
             adopted=lambda: asyncio.sleep(0),
         )
         self._tasks["daemon"] = asyncio.create_task(self.node.run())

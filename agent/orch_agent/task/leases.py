@@ -75,7 +75,7 @@ class NodeLeases:
         network: PacketLink,
         *,
         users: Callable[[], Iterable[User]],
-        named_volumes: Callable[[Task], set[str]],
+        named_volumes: Callable[[Task], frozenset[str]],
         adopted: Callable[[], Awaitable[object]],
     ) -> None:
         self._marks = marks

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from weakref import WeakKeyDictionary
 
+from orch_agent.task.controller import TaskController
 from orch_agent.task.kept_containers import KeptContainers
-from orch_agent.task.setup.mounts import mounts_volume, named_volumes
+from orch_agent.task.setup.mounts import named_volumes
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.worker.worker import Worker
 from orch_model.templates.placeholders import NodeFacts, container_key, slot_name
+from orch_model.volumes.anonymous import anonymous_prefix
 from orch_proto.objects_pb2 import Task
 
 
@@ -26,6 +29,8 @@ class InUse:
         self._worker = worker
         self._containers = containers
         self._mount_points = mount_points
+        #: The inputs and the result of each task's last `named_volumes`. Templates take milliseconds to render.
+        self._named: WeakKeyDictionary[TaskController, tuple[object, frozenset[str]]] = WeakKeyDictionary()
 
     def images(self) -> set[str]:
         """Returns the IDs of the images that containers and mounts need."""
@@ -61,15 +66,20 @@ class InUse:
             if not each.is_finished and self._mounts(each.task, volume)
         )
 
-    def named_volumes(self, task: Task) -> set[str]:
+    def named_volumes(self, task: Task) -> frozenset[str]:
         """Returns the volumes that a task mounts. Anonymous ones, which have no policies, may be missing."""
-        return self._prepared_volumes(task) | named_volumes(task, self._node())
+        node = self._node()
+        controller = self._worker().controllers.get(task.id)
+        if controller is None:
+            return frozenset(named_volumes(task, node))
+        # These names may come from an earlier name of the node.
+        prepared = controller.prepared.volumes if controller.prepared else {}
+        inputs = (task, node, prepared)
+        last_inputs, names = self._named.get(controller, (None, frozenset[str]()))
+        if inputs != last_inputs:
+            names = frozenset(named_volumes(task, node).union(prepared.values()))
+        self._named[controller] = (inputs, names)  # even if equal, because identical objects compare faster
+        return names
 
     def _mounts(self, task: Task, volume: str) -> bool:
-        return volume in self._prepared_volumes(task) or mounts_volume(task, volume, self._node())
-
-    def _prepared_volumes(self, task: Task) -> set[str]:
-        """Their names may come from an earlier name of the node."""
-        controller = self._worker().controllers.get(task.id)
-        prepared = controller.prepared if controller else None
-        return set(prepared.volumes.values()) if prepared else set()
+        return volume.startswith(anonymous_prefix(container_key(task))) or volume in self.named_volumes(task)

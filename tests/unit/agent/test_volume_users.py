@@ -10,7 +10,7 @@ from orch_agent.backups.snapshots.freezing import TaskFreezer
 from orch_agent.errors import TaskFailure
 from orch_agent.task.freeze_gate import FreezeGate
 from orch_agent.task.leases import NodeLeases
-from orch_agent.task.setup.mounts import build_mounts, mounts_volume
+from orch_agent.task.setup.mounts import build_mounts
 from orch_agent.volumes.errors import VolumeInUse
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.worker.in_use import InUse
@@ -27,7 +27,9 @@ def test_a_task_uses_its_named_and_its_anonymous_volumes() -> None:
     task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data-{{.Task.Slot}}", target="/data")
     task.spec.container.mounts.add(type=MOUNT_TYPE_BIND, source="etc", target="/etc")
     names = ("data-2", anonymous_name("t1", "/cache"), "data-1", "etc", anonymous_name("t10", "/cache"))
-    assert [mounts_volume(task, name, NodeFacts("n1", "one")) for name in names] == [True, True, False, False, False]
+    worker = Mock(controllers={task.id: Mock(task=task, prepared=None, is_finished=False)})
+    in_use = InUse(lambda: NodeFacts("n1", "one"), lambda: worker, Mock(), Mock())
+    assert [bool(in_use.mounting_tasks(name)) for name in names] == [True, True, False, False, False]
 
 
 def test_a_node_protects_a_diverged_copy_that_the_managers_do_not_know(tmp_path: Path) -> None:
@@ -82,3 +84,20 @@ def test_mounts_are_not_expanded_again_for_each_volume(tmp_path: Path, work: str
             freezer = TaskFreezer(tmp_path, worker, FreezeGate(), mounted)
             asyncio.run(freezer.run_frozen([f"other-{name}" for name in names], AsyncMock(), 1))
     assert 0 < expanding.call_count < 10 * len(names)
+
+
+def test_mounts_are_expanded_again_only_after_a_change() -> None:
+    """A listing asks about every task for each volume, and so does each renewal of a lease, on the event loop."""
+    task = Task(id="t1", service_name="db", slot=1)
+    task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="{{.Node.Hostname}}")
+    user, node = Mock(task=task, prepared=None, is_finished=False), Mock(return_value=NodeFacts("n1", "one"))
+    in_use = InUse(node, lambda: Mock(controllers={task.id: user}), Mock(), Mock())
+    with patch("orch_agent.task.setup.mounts.expand", wraps=expand) as expanding:
+        assert [in_use.mounting_tasks(name) for name in ("one", "two")] == [["db.1"], []]
+        assert in_use.named_volumes(task) == {"one"}
+    assert expanding.call_count == 1
+    node.return_value = NodeFacts("n1", "two")
+    assert in_use.named_volumes(task) == {"two"}
+    user.prepared = Mock(volumes={"/data": "one"})
+    assert in_use.named_volumes(task) == {"one", "two"}
+    assert in_use.named_volumes(Task(id="t1")) == {"one"}

@@ -44,7 +44,7 @@ class TaskFreezer:
     """
 
     def __init__(
-        self, runtime_socket: Path, worker: Worker, gate: FreezeGate, named_volumes: Callable[[Task], set[str]]
+        self, runtime_socket: Path, worker: Worker, gate: FreezeGate, named_volumes: Callable[[Task], frozenset[str]]
     ) -> None:
         self._runtime_socket = runtime_socket
         self._worker = worker

@@ -20,7 +20,7 @@ from orch_model.access.task_access import is_api_socket
 from orch_model.services.container_settings import tmpfs_option
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
-from orch_model.volumes.anonymous import TEAM_LABEL, anonymous_name, anonymous_prefix, creator_key, is_anonymous_of
+from orch_model.volumes.anonymous import TEAM_LABEL, anonymous_name, creator_key, is_anonymous_of
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -50,11 +50,6 @@ def named_volumes(task: objects.Task, node: NodeFacts) -> set[str]:
     """Returns the volumes that a task's spec names."""
     mounts = (mount for mount in task.spec.container.mounts if mount.type == types.MOUNT_TYPE_VOLUME)
     return {expand(mount.source, task, node) for mount in mounts}
-
-
-def mounts_volume(task: objects.Task, volume: str, node: NodeFacts) -> bool:
-    """Returns whether a task mounts a volume, through either its spec or its image."""
-    return volume.startswith(anonymous_prefix(container_key(task))) or volume in named_volumes(task, node)
 
 
 def expanded_file_system(mount: types.Mount, task: objects.Task, node: NodeFacts) -> FileSystem | None:
