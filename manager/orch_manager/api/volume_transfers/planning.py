@@ -430,17 +430,12 @@ def _gains_by_move(reader: StoreReader, volume: str, node_id: str) -> bool:
 
 def _excluding_service(reader: StoreReader, volumes: Collection[str], node_id: str) -> str:
     """Returns a service that mounts the volumes if the constraints of all exclude a node, or an empty string."""
-    revisions = _user_revisions(reader, volumes)
+    revisions = [task for tasks in _revisions_per_volume(reader, volumes) for task in tasks]
     return revisions[0].service_name if _all_exclude(revisions, reader.get(Node, node_id) or Node()) else ""
 
 
-def _user_revisions(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
-    tasks = list(_future_users(reader, volumes))
-    return [*tasks, *_with_stable_placement(reader, tasks)]
-
-
 def _revisions_per_volume(reader: StoreReader, volumes: Collection[str]) -> list[list[Task]]:
-    """Returns the `_user_revisions` of each volume, in one pass. Volumes with the same users share an entry."""
+    """Returns a task for each revision of each volume's services. Volumes with the same users share an entry."""
     wanted = frozenset(volumes)
     survey = Survey(reader)
     user_ids: dict[str, list[str]] = {volume: [] for volume in volumes}
