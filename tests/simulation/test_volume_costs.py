@@ -62,6 +62,15 @@ async def test_the_cost_of_a_group_is_linear_in_a_tasks_mounts(rig: Rig) -> None
 
 
 @with_target
+async def test_a_group_that_no_backup_can_describe_is_refused_with_advice(rig: Rig) -> None:
+    spec = database(volume="shop_data", on="node2")
+    for number in range(100):
+        spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"shop_{number}", target=f"/{number}")
+    await rig.protect(spec)
+    assert "more than 100 volumes" in str(rig.record())
+
+
+@with_target
 async def test_groups_are_not_searched_in_the_reserved_threads(rig: Rig) -> None:
     """All of a team's volumes can be due at once, and writes and failovers need those threads."""
     await rig.set_target()

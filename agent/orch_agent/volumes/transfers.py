@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -79,14 +79,21 @@ class VolumeTransfers:
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
-        advice = "try again when one has ended, or ask an admin, who can move more volumes together"
-        refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers", advice)
         async with answering(client, calls.RelayResult()) as inputs:
-            with self._slots.hold(call.client, refusal):
+            with self._slot(call):
                 if call.HasField("volume_read"):
                     await self._read(call.volume_read, client, inputs)
                 else:
                     await self._write(call.volume_write, client, inputs, call.client)
+
+    def _slot(self, call: calls.RelayCall) -> AbstractContextManager[None]:
+        """Holds a slot. The leader fills a group's volumes one at a time, so they share that of the first."""
+        group_id = call.volume_write.group_id
+        if group_id and any(write.group_id == group_id for write in list(self._writes.values())):
+            return nullcontext()
+        advice = "try again when one has ended, or ask an admin, who can move more volumes together"
+        refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers", advice)
+        return self._slots.hold(call.client, refusal)
 
     async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: CallerFrames) -> None:
         await asyncio.to_thread(self._volumes.readable, call.name)  # which may mount the pool

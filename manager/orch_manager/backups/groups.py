@@ -24,6 +24,7 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
 from orch_model.volumes.copies import confirm_command, unconfirmed_reason
+from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupPolicy
 from orch_proto.objects_pb2 import Volume, VolumeCopy
 from orch_rpc.errors import FailedPrecondition
@@ -63,7 +64,7 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
 
     Raises:
         FailedPrecondition: the volume has no policy or no data.
-        StepFailed: it has several current copies, or only its node's word for one.
+        StepFailed: it has several current copies, or only its node's word for one, or the group is too large.
     """
     policy = policy_of(reader, volume)
     copies = [copy for copy in copies_of(reader, volume) if known_state(copy) == CURRENT]
@@ -85,6 +86,9 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
         return [] if policy_of(reader, name) is None else usable_copies(reader, name)
 
     members = mounted_together(reader, copies[0], candidates)
+    if len(members) > defaults.BACKUP_GROUP_VOLUMES:
+        why = f"more than {defaults.BACKUP_GROUP_VOLUMES} volumes with a backup are mounted together"
+        raise StepFailed(what, why, "keep the data in fewer volumes, and mount their directories with `subpath`")
     policies = [each for copy in members if (each := policy_of(reader, copy.volume)) is not None]
     generations = dict(sorted((copy.volume, copy.generation) for copy in members))
     return Group(copies[0].node_id, owner_by_name(reader, Volume, volume), generations, policies)

@@ -350,6 +350,9 @@ BACKUP_STALL_MS: Final = _group.add(
 BACKUP_SILENCE_MS: Final = _group.add(
     "silence after which a target's other cluster counts as gone", 5_400_000, "ms", "limit", "it saves its state hourly"
 )
+BACKUP_GROUP_VOLUMES: Final = _group.add(
+    "volumes that are saved together", 100, "count", "limit", "each of their backups lists them all"
+)
 BACKUP_COMMANDS: Final = _group.add(
     "backup commands in progress", 16, "count", "limit", "they go on without their clients"
 )
