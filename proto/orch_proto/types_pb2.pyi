@@ -1159,7 +1159,7 @@ class UpdateStatus(_message.Message):
     paused_by: _builtins.str
     """The user who has paused it. Empty if a failure has."""
     unplaced_before: _builtins.int
-    """How many replicas had no node under the earlier version either. The update does not wait for that many."""
+    """How many replicas lack a node through no fault of the update. It does not wait for that many."""
     restores_release: _builtins.bool
     """The update is part of the rollback of a stack."""
     def __init__(

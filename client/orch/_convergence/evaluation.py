@@ -30,6 +30,7 @@ from orch_model.services.modes import (
     is_suspended,
     slot_of,
 )
+from orch_model.services.releases import PAUSED
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
@@ -334,7 +335,7 @@ def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bo
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:
     """Returns the most useful reason why a service has not converged, and the ID of the failed task, if any."""
-    if is_waiting(service):
+    if is_waiting(service) and service.update_status.state not in PAUSED:
         return service.wait.message, ""
     if service.update_status.state in _BY_UPDATE:
         failed = _newest_failure(ended, None)

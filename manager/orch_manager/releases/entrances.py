@@ -24,7 +24,7 @@ For example, a deploy moves a route from `web` to `site`:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import cached_property
 
@@ -256,6 +256,11 @@ class _Holder:
             if has_successor and _can_move(each):
                 self.listed.setdefault(key, each).is_given = True
 
+    def compare_with(self, giver_id: str, key: _Key) -> None:
+        """A new service has no stable revision to compare its answers with, so it is compared with its first giver."""
+        if self.declared[key].route.port and not self.service.HasField("stable_revision"):
+            self.giver_id = self.giver_id or giver_id
+
     def drop_expired(self) -> None:
         """Drops what was kept for the previous revision, once the rollout has ended."""
         if self.service.update_status.state not in UNFINISHED:
@@ -304,10 +309,7 @@ def _assign_successor(key: _Key, successor: _Holder, server: _Holder | None) -> 
     """Makes a successor stand by while a giver serves, and ends that when its turn has come."""
     if server is not None and server is not successor:
         successor.entry(key).is_standby = True
-        # A new service has no stable revision to compare its answers with, so it is compared with its first giver.
-        needs_baseline = successor.declared[key].route.port and not successor.service.HasField("stable_revision")
-        if needs_baseline and not successor.giver_id:
-            successor.giver_id = server.service.id
+        successor.compare_with(server.service.id, key)
     elif _can_move(successor.declared[key]):
         successor.listed.pop(key, None)  # to serve what it declares, it needs no record
 
@@ -343,6 +345,17 @@ def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int, lead
     ]
 
 
+def _compare_with_removed(holders: Sequence[_Holder], before: Mapping[str, Service]) -> None:
+    """Finds the givers that a deploy stops first. Their successors never stand by, but are judged all the same."""
+    removed = (before[each.service.id] for each in holders if each.service.pending_delete)
+    useful = (service for service in removed if service.HasField("stable_revision") and not service.pending_delete)
+    giver_ids = {key: service.id for service in useful for key in _served(service)}
+    for holder in holders:
+        for key in holder.declared:
+            if key in giver_ids and not holder.is_leaving:
+                holder.compare_with(giver_ids[key], key)
+
+
 def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreObject], now_ms: int) -> list[Service]:
     """Begins the moves of a deploy. Edits the services among `written`, and returns the others that must change."""
     before = {service.id: service for service in reader.find(Service, stack_id=stack_id)}
@@ -355,6 +368,7 @@ def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreOb
     for holder in holders:
         holder.end_moves(wanted)
         holder.begin_moves(wanted, before.get(holder.service.id, Service()))
+    _compare_with_removed(holders, before)
     others = []
     for service in _settled(holders, now_ms):
         if service.id in edited:

@@ -16,6 +16,7 @@ from orch_manager.releases.promotion import promotion_time_ms, with_canary_promo
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.request_counts import AnswerHistory, Answers
 from orch_manager.state.routes import ingress_nodes
+from orch_manager.state.task_states import is_serving
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -23,7 +24,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import served_routes
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import is_stopped, monitor_ms, routes_to_tasks
+from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
 from orch_model.services.revisions import has_fallback
 from orch_model.services.verdict import is_judged_by_requests
@@ -70,6 +71,8 @@ class Comparison:
 
     def has_traffic(self) -> bool:
         """Returns whether either version has had requests lately."""
+        if self.stored_baseline is not None and not self.stable.periods:
+            return True  # it had some, but their times have gone with a giver or a leader
         return max(self.candidate.last_period_s, self.stable.last_period_s) >= self.now_s - _RECENT_S
 
     def _candidate_spans(self) -> tuple[Answers, Answers]:
@@ -231,7 +234,9 @@ class RequestJudge:
         """Lets a successor succeed once it has had its routes for the monitor period. Returns when to try again."""
         count = self._counts[service.id]
         now_ms = transaction.now_unix_ms
-        if any(each.is_standby for each in service.entrances):
+        is_standing_by = any(each.is_standby for each in service.entrances)
+        # If the giver has stopped first, the routes pass before any task can answer.
+        if is_standing_by or (comparison.baseline() is not None and _awaits_first_task(transaction, service)):
             count.passed_ms = 0
             count.ended_s = math.inf
             return None
@@ -269,6 +274,10 @@ def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     if not is_inherited or trial.baseline_requests:
         return 0
     return leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
+
+
+def _awaits_first_task(reader: StoreReader, service: Service) -> bool:
+    return desired_tasks(service) != 0 and not any(map(is_serving, reader.find(Task, service_id=service.id)))
 
 
 def _is_judged(service: Service) -> bool:

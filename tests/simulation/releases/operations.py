@@ -103,9 +103,9 @@ class Deploy(Operation):
             await asyncio.sleep(TIMEOUT_S + 20)
             outcome = (await world.history())[deployment.version]
             has_failed = outcome not in ("succeeded", "canary")
-            return await self._note_rollback(
-                world, deployment, Result(restored=deployment.last_good_version if has_failed else 0)
-            )
+            restored = deployment.last_good_version if has_failed else 0
+            text = "\n".join(change_lines(deployment.changes))
+            return await self._note_rollback(world, deployment, Result(text=text, restored=restored))
         try:
             result = _result(await world.api.stacks.wait_converged(deployment, timeout_s=TIMEOUT_S))
         except orch.NotConvergedError as error:

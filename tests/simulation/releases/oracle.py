@@ -158,7 +158,8 @@ def _has_nothing_to_start(story: Story) -> bool:
         step.result.text.endswith("start: failed") and not step.file.is_good for step in story.recent
     )
     # An earlier version does not start by itself on data that a later one has written.
-    has_newer_data = story.shape.volume and story.shape.order == "stop-first" and story.did(ops.Pause)
+    was_interrupted = story.did(ops.Pause) or any(step.result.version and step.operation.hurry for step in story.recent)
+    has_newer_data = story.shape.volume and story.shape.order == "stop-first" and was_interrupted
     return has_failed_start and (has_newer_data or "succeeded" not in story.now.history.values())
 
 
@@ -302,7 +303,9 @@ def rollback_restores(story: Story) -> Iterator[str]:
         # The site may have succeeded in a later version of the stack, which failed for another reason.
         allowed = [{release} for release in range(earlier[-1].release, step.file.release)]
         running = {each.release for each in story.now.of("site")}
-        if running not in allowed:
+        # After a rollback by hand, the predecessor of a renamed site stays until the next deploy.
+        own = {each.release for each in story.now.of("site") if each.service == story.world.site}
+        if (own or running) not in allowed:
             yield "the service's last version does not run"
         elif any(each.release not in running for each in story.now.of("sidecar")):
             yield "the sidecar has not returned"

@@ -353,4 +353,37 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Maintain(),
         RollBackStack(to=1),
     ),
+    "node-dies-during-a-rollback": (
+        Shape(replicas=3, one_per_node=True, health_check=False, long_monitor=False),
+        Deploy(),
+        Deploy(),
+        LoseNode(hurry=True, node=1),
+        RollBackStack(),
+    ),
+    "first-node-dies-during-the-rollback-of-a-service": (
+        Shape(replicas=3, one_per_node=True),
+        Deploy(),
+        Deploy(),
+        LoseNode(hurry=True, node=0),
+        RollBackService(),
+    ),
+    "successor-that-takes-a-volume-fails-requests": (
+        Shape(replicas=1, order="stop-first", failure_action="rollback", health_check=False, route=True, volume=True),
+        Deploy(),
+        Deploy(program="answers 500", rename=True, atomic=True),
+        Deploy(rename=True, atomic=True),
+    ),
+    "predecessor-outlasts-a-rollback-by-hand": (
+        Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
+        Deploy(),
+        Deploy(migration="fails late", rename=True),
+        Deploy(program="unplaceable"),
+        RollBackService(),
+    ),
+    "start-after-a-replaced-candidate-had-the-data": (
+        Shape(replicas=1, order="stop-first", volume=True, pod=True),
+        Deploy(),
+        Deploy(hurry=True),
+        Maintain(Deploy(program="unplaceable")),
+    ),
 }

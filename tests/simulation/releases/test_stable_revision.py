@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RollBackService, Scale
+from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RollBackService, Scale, Wait
 from simulation.releases.oracle import Story
 from simulation.releases.player import play
 from simulation.releases.stacks import Shape
@@ -62,3 +62,17 @@ def test_scaling_does_not_count_an_additional_canary() -> None:
     """After scaling up and down, the paused canary and the stable task have different slots."""
     story = play(Shape(replicas=1, canary=True), Deploy(), Deploy(), Pause(), Scale(3), Scale(1))
     assert story.last.result.status == "done"
+
+
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+@pytest.mark.parametrize("event", [LoseNode(1), Drain(1)], ids=str)
+def test_a_node_that_goes_during_an_update_does_not_hold_it_up(event: Operation, order: str) -> None:
+    """No other node has room for its replica."""
+    shape = Shape(replicas=3, one_per_node=True, order=order)
+    story = play(shape, Deploy(), Deploy(hurry=True), Wait(1, hurry=True), event)
+    assert releases(story) == [2, 2]
+
+
+def test_a_lost_node_does_not_let_a_faulty_update_spread() -> None:
+    story = play(Shape(one_per_node=True), Deploy(), Drain(2), LoseNode(0, hurry=True), Deploy("crashes"))
+    assert [each.release for each in story.now.good_sites] == [1]

@@ -187,3 +187,8 @@ class RestSchedule(ops.Operation):
 @pytest.mark.parametrize("after_restore", [False, True])
 def test_a_schedule_rests_and_makes_up_for_nothing(*, after_restore: bool) -> None:
     assert not play(Shape(schedule=True), Deploy(), RestSchedule(after_restore)).now.problems
+
+
+def test_the_failed_start_of_a_pod_names_its_cause() -> None:
+    story = play(Shape(pod=True), Deploy(), Maintain(Deploy("unplaceable")))
+    assert "no node meets the placement constraint" in story.last.result.text

@@ -14,11 +14,13 @@ from orch_manager.control_loops.orchestrator.decisions import (
     Decisions,
     ServiceContext,
 )
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.releases import has_candidate
 from orch_model.services.revisions import belongs_to
 from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import is_periodic
@@ -77,16 +79,28 @@ def _first_batch_end_ms(slots: Slots) -> int:
 
 
 def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
-    """Counts the outdated and added slots without a node, although a task with the same needs runs elsewhere."""
+    """Counts the slots that lack a node through no fault of the update, while a task with the same needs runs.
+
+    These are outdated slots, added ones, and those whose node was lost or drained meanwhile.
+    """
     if not any(map(is_unplaced, slots.context.tasks)):
         return 0
-    met = {_needs(task) for task in slots.context.tasks if task_states.is_serving(task)}
+    serving = list(filter(task_states.is_serving, slots.context.tasks))
+    met = set(map(_needs, serving))
+    # A candidate that runs nowhere must not go on to what may be the last working replica.
+    is_tried = not has_candidate(slots.service) or any(belongs_to(task, slots.service) for task in serving)
 
     def lacks_only_room(task: Task) -> bool:
         return is_unplaced(task) and _needs(task) in met
 
-    added = (slot for slot in slots.live if not any(task.node_id for task in slots.all[slot]))
-    return sum(all(map(lacks_only_room, slots.live[slot])) for slot in {*outdated, *added})
+    def has_no_node_to_return_to(slot: Slot) -> bool:
+        last = task_states.newest(task for task in slots.all[slot] if task.node_id)
+        if last is None:
+            return True
+        return is_tried and not last.replaced_for and bool(eviction_of(last, slots.context).reason)
+
+    blameless = {*outdated, *filter(has_no_node_to_return_to, slots.live)}
+    return sum(all(map(lacks_only_room, slots.live[slot])) for slot in blameless)
 
 
 def _needs(task: Task) -> tuple[bytes, bytes]:
