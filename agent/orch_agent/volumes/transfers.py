@@ -87,7 +87,7 @@ class VolumeTransfers:
                     await self._write(call.volume_write, client, inputs, call.client)
 
     def _slot(self, call: calls.RelayCall) -> AbstractContextManager[None]:
-        """Holds a slot. The leader fills a group's volumes one at a time, so they share that of the first."""
+        """Holds a slot. The leader fills a group's volumes one at a time, so they share the first one's slot."""
         group_id = call.volume_write.group_id
         if group_id and any(write.group_id == group_id for write in list(self._writes.values())):
             return nullcontext()

@@ -327,7 +327,7 @@ def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bo
     if service.update_status.state == UpdateState.UPDATE_STATE_UPDATING and not has_canary(service):
         # An old task without a node is no obstacle to the rollout that will replace it.
         awaited = replicas.current
-        # Nor does the rollout wait for the replicas that had no node under the earlier version either.
+        # Nor does the rollout wait for the replicas that would have no node under the earlier version either.
         tolerated = service.update_status.unplaced_before
     missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
     return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired

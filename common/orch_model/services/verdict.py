@@ -89,7 +89,13 @@ class _Unproven:
 def start_trial(service: Service, now_ms: int) -> None:
     """Discards a service's verdict, so that it is judged again. Earlier crashes do not count."""
     service.ClearField("outcome")
-    service.trial.CopyFrom(objects.Trial(since_unix_ms=now_ms))
+    trial = objects.Trial(since_unix_ms=now_ms)
+    if service.trial.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
+        # The giver may be gone by now, and there is nothing else to compare the requests with.
+        trial.giver_id = service.trial.giver_id
+        trial.baseline_requests = service.trial.baseline_requests
+        trial.baseline_errors = service.trial.baseline_errors
+    service.trial.CopyFrom(trial)
 
 
 def start_trial_of_count(service: Service, now_ms: int) -> None:

@@ -8,7 +8,7 @@ from shlex import quote
 from typing import Final, get_args
 
 from orch_model.nodes import node_problems
-from orch_model.services.releases import is_rollback, version_has_run
+from orch_model.services.releases import is_paused_by_failure, is_rollback, version_has_run
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
 from orch_model.status.guard_problems import guard_problems
@@ -35,7 +35,14 @@ from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice, restored_name
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
-from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node, Stack, VolumeCopy
+from orch_proto.objects_pb2 import (
+    NODE_STOP_REASON_LEAVE,
+    RELEASE_OUTCOME_FAILED,
+    RELEASE_OUTCOME_PAUSED,
+    Node,
+    Stack,
+    VolumeCopy,
+)
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LOST
 from orch_support.text import counted
@@ -276,7 +283,8 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
             continue
         if undone := _undone_release(snapshot, stack):
             yield undone
-        if version.outcome != RELEASE_OUTCOME_FAILED:
+        is_stuck = version.outcome == RELEASE_OUTCOME_PAUSED and _has_service_without_rollback(snapshot, name)
+        if version.outcome != RELEASE_OUTCOME_FAILED and not is_stuck:
             continue
         if is_rollback(version):  # undoing a rollback would bring back what the user has just given up
             continue
@@ -297,6 +305,12 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 caused_by=cause.key,
                 stack=name,
             )
+
+
+def _has_service_without_rollback(snapshot: Snapshot, stack: str) -> bool:
+    """Returns whether a failure has paused a service that has never worked, such as a renamed one."""
+    paused = filter(is_paused_by_failure, snapshot.services_by_stack.get(stack, ()))
+    return any(not service.HasField("stable_revision") for service in paused)
 
 
 def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:

@@ -347,9 +347,12 @@ def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int, lead
 
 def _compare_with_removed(holders: Sequence[_Holder], before: Mapping[str, Service]) -> None:
     """Finds the givers that a deploy stops first. Their successors never stand by, but are judged all the same."""
-    removed = (before[each.service.id] for each in holders if each.service.pending_delete)
-    useful = (service for service in removed if service.HasField("stable_revision") and not service.pending_delete)
-    giver_ids = {key: service.id for service in useful for key in _served(service)}
+    giver_ids: dict[_Key, str] = {}
+    for holder in holders:
+        old = before.get(holder.service.id, Service())
+        is_removed_now = holder.service.pending_delete and not old.pending_delete
+        if is_removed_now and old.HasField("stable_revision"):
+            giver_ids.update(dict.fromkeys(_served(old), old.id))
     for holder in holders:
         for key in holder.declared:
             if key in giver_ids and not holder.is_leaving:

@@ -26,7 +26,7 @@ from orch_model.ingress.entrances import served_routes
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
-from orch_model.services.revisions import has_fallback
+from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
@@ -72,7 +72,7 @@ class Comparison:
     def has_traffic(self) -> bool:
         """Returns whether either version has had requests lately."""
         if self.stored_baseline is not None and not self.stable.periods:
-            return True  # it had some, but their times have gone with a giver or a leader
+            return True  # stored figures have no time, so they count as recent
         return max(self.candidate.last_period_s, self.stable.last_period_s) >= self.now_s - _RECENT_S
 
     def _candidate_spans(self) -> tuple[Answers, Answers]:
@@ -194,6 +194,8 @@ class RequestJudge:
         if giver := reader.get(Service, service.trial.giver_id):
             latest, previous = self._traffic.answers(giver)
             stable = previous if has_fallback(giver) else latest
+        elif service.trial.giver_id:
+            stable = AnswerHistory()  # the giver is gone, so its stored figures count
         update = (*compared_versions(service), service.update_status.started_at_unix_ms)
         count = self._counts.get(service.id)
         if count is None or count.update != update:
@@ -236,7 +238,7 @@ class RequestJudge:
         now_ms = transaction.now_unix_ms
         is_standing_by = any(each.is_standby for each in service.entrances)
         # If the giver has stopped first, the routes pass before any task can answer.
-        if is_standing_by or (comparison.baseline() is not None and _awaits_first_task(transaction, service)):
+        if is_standing_by or (comparison.baseline() is not None and _lacks_serving_task(transaction, service)):
             count.passed_ms = 0
             count.ended_s = math.inf
             return None
@@ -276,8 +278,9 @@ def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     return leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
 
 
-def _awaits_first_task(reader: StoreReader, service: Service) -> bool:
-    return desired_tasks(service) != 0 and not any(map(is_serving, reader.find(Task, service_id=service.id)))
+def _lacks_serving_task(reader: StoreReader, service: Service) -> bool:
+    tasks = (task for task in reader.find(Task, service_id=service.id) if belongs_to(task, service))
+    return desired_tasks(service) != 0 and not any(map(is_serving, tasks))
 
 
 def _is_judged(service: Service) -> bool:

@@ -75,6 +75,8 @@ class Facts:
     on_btrfs: bool = False
     #: Whether the volumes have `failover`.
     has_leases: bool = False
+    #: The leases have ended for lack of managers, and the running failover has warned that the old tasks may serve.
+    may_both_answer: bool = False
     stale_starts: list[str] = field(default_factory=list)
     #: The volumes with which a further replica has started, without the data of the first.
     split: set[str] = field(default_factory=set)

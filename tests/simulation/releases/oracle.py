@@ -158,7 +158,8 @@ def _has_nothing_to_start(story: Story) -> bool:
         step.result.text.endswith("start: failed") and not step.file.is_good for step in story.recent
     )
     # An earlier version does not start by itself on data that a later one has written.
-    was_interrupted = story.did(ops.Pause) or any(step.result.version and step.operation.hurry for step in story.recent)
+    has_newer_run = any(each.role == "site" and each.release < story.last.file.release for each in story.started)
+    was_interrupted = story.did(ops.Pause) or (has_newer_run and any(step.operation.hurry for step in story.recent))
     has_newer_data = story.shape.volume and story.shape.order == "stop-first" and was_interrupted
     return has_failed_start and (has_newer_data or "succeeded" not in story.now.history.values())
 
@@ -251,8 +252,9 @@ def verdicts_agree(story: Story) -> Iterator[str]:
     has_failed = result.status in ("failed", "timed out") and len(story.recent) == 1
     if outcome == "succeeded" and has_failed and not (had_succeeded and lacks_replicas):
         yield "the command failed, but the history says succeeded"
+    is_scaled_to_zero = 0 in story.counts and not now.of("site")  # its requests do fail
     is_critical = any(each.severity.name == "CRITICAL" and each.name == story.world.site for each in now.problems)
-    if outcome and result.status == "done" and story.last.file.is_good and is_critical:
+    if outcome and result.status == "done" and story.last.file.is_good and is_critical and not is_scaled_to_zero:
         yield "exit status 0, but the status is critical"
     for number, file in story.world.versions.items():
         cannot_work = file.migration != "completes" or file.program not in ("good", "answers 500")

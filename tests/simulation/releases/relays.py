@@ -70,7 +70,7 @@ class Relays:
         node.remove(call.name, is_saved=bool(call.keep_as))
         facts = self._facts
         cut_off = [each for each in self._nodes.values() if not each.connected and each.disk[call.name] > writes]
-        if facts.has_leases and any(call.name in each.writable() for each in cut_off):
+        if facts.has_leases and not facts.may_both_answer and any(call.name in each.writable() for each in cut_off):
             facts.broken.append("both sides of a partition answer")
         if call.name in facts.may_lose:
             self._go_back(call.name, writes, facts.may_lose[call.name])

@@ -5,10 +5,20 @@ from __future__ import annotations
 import pytest
 
 from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RollBackService, Scale, Wait
+from simulation.releases.operations import (
+    Deploy,
+    Drain,
+    FollowAdvice,
+    LoseNode,
+    Operation,
+    Pause,
+    RollBackService,
+    Scale,
+    Wait,
+)
 from simulation.releases.oracle import Story
 from simulation.releases.player import play
-from simulation.releases.stacks import Shape
+from simulation.releases.stacks import Program, Shape
 
 pytestmark = pytest.mark.promise
 
@@ -73,6 +83,19 @@ def test_a_node_that_goes_during_an_update_does_not_hold_it_up(event: Operation,
     assert releases(story) == [2, 2]
 
 
-def test_a_lost_node_does_not_let_a_faulty_update_spread() -> None:
+def test_a_lost_node_does_not_let_an_untried_version_take_the_last_replica() -> None:
     story = play(Shape(one_per_node=True), Deploy(), Drain(2), LoseNode(0, hurry=True), Deploy("crashes"))
     assert [each.release for each in story.now.good_sites] == [1]
+
+
+@pytest.mark.parametrize("first", ["answers 500", "crashes"])
+def test_each_attempt_of_a_successor_is_compared_with_the_giver_that_stopped_first(first: Program) -> None:
+    shape = Shape(replicas=1, order="stop-first", route=True, volume=True)
+    story = play(shape, Deploy(), Deploy(first, rename=True), Deploy("answers 500"), Deploy())
+    assert [step.result.status for step in story.steps] == ["done", "failed", "failed", "done"]
+
+
+def test_the_status_advises_the_stacks_rollback_if_a_paused_service_has_none() -> None:
+    shape = Shape(replicas=1, order="stop-first", volume=True)
+    story = play(shape, Deploy(), Deploy("crashes", rename=True), Deploy("crashes"), FollowAdvice())
+    assert releases(story) == [1]

@@ -197,9 +197,12 @@ class World(Cluster):
         request = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name, snapshot_id=plan.snapshot_id)
         # A task can start on the new copy before the command returns.
         self.facts.may_lose = {each.name: each.backup_time_unix_ms for each in plan.volumes if plan.snapshot_id}
+        said = "\n".join([plan.summary, *plan.warnings])
+        self.facts.may_both_answer = bool(self.removed) and "may still be serving" in said
         try:
             switched = await self.transfer(request)
         finally:
             self.facts.may_lose = {}
+            self.facts.may_both_answer = False
         self.lost -= {each.name for each in switched}
-        return "\n".join([plan.summary, *plan.warnings])
+        return said

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.data_safety.copies import users_of_copies
-from orch_manager.control_loops.data_safety.survey import Survey
+from orch_manager.control_loops.data_safety.survey import Survey, may_run
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
@@ -175,6 +175,14 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     return list(found.values())
 
 
+def _waiting_users(reader: StoreReader, volume: str, node_id: str) -> Iterator[Task]:
+    """Yields the replicas that would use a copy if their placement allowed it, and the members of their pods."""
+    for task in users_of_copies(reader, [volume], node_id):
+        service = reader.get(Service, task.service_id)
+        if service and may_run(reader, service, task.slot):
+            yield from member_examples(reader, task)
+
+
 def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
     """Returns a volume and those that must move with it, because a task or a pod needs them on the same node.
 
@@ -183,7 +191,8 @@ def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str
     """
     group = [volume]
     for member in group:  # the list grows, because a companion may have companions of its own
-        needed = {name for task in dependents(reader, [member], node_id) if task.slot for name in local_volumes(task)}
+        tasks = dependents(reader, [member], node_id) or _waiting_users(reader, member, node_id)
+        needed = {name for task in tasks if task.slot for name in local_volumes(task)}
         copies = (copy_on(reader, name, node_id) for name in sorted(needed.difference(group)))
         group.extend(copy.volume for copy in copies if copy and copy.state == CURRENT)
         if len(group) > defaults.VOLUME_TRANSFERS:

@@ -87,7 +87,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
         change = _final_status(slots, config, progress, decisions)
         if change is not None:
             return Decisions(), change
-        # Replicas that had no node before must not block the update. Their number is stored before they are replaced.
+        # Replicas that lack a node anyway must not block the update. Their number is stored before they are replaced.
         unplaced = count_unplaced_before(slots, progress.outdated)
         if unplaced > status.unplaced_before:
             return Decisions(), SetUpdateState(status.state, status.message, unplaced_before=unplaced)
