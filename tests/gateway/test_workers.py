@@ -140,11 +140,17 @@ def _task_socket(task_id: str) -> Path:
 
 def test_worker_may_log_in_for_a_base_image(pair: Playground, tmp_path: Path) -> None:
     """A relayed build grants the registry in its Dockerfile. A local build on the worker does not."""
+
+    def was_denied() -> bool:
+        return any(
+            "127.0.0.1:1/base" in line and "denied" in line for line in _audit_log(pair, "BuildLogin").splitlines()
+        )
+
     (tmp_path / "Dockerfile").write_text("FROM 127.0.0.1:1/base\n")
     assert "127.0.0.1:1" in pair.orch("build", "--node", "node-2", str(tmp_path), ok=False).stderr
-    assert "denied" not in _audit_log(pair, "BuildLogin")
+    assert not was_denied()
     pair.orch("build", str(tmp_path), node=2, ok=False)
-    assert "denied" in _audit_log(pair, "BuildLogin")
+    assert was_denied()
 
 
 def test_worker_says_how_to_run_a_container(pair: Playground) -> None:
