@@ -103,9 +103,7 @@ def start_trial_of_count(service: Service, now_ms: int) -> None:
     if fails_requests(service):
         return
     figures = deepcopy(service.trial.figures)
-    giver_id = service.trial.giver_id
     start_trial(service, now_ms)
-    service.trial.giver_id = giver_id
     if figures.requests:
         service.trial.figures.CopyFrom(figures)
 
