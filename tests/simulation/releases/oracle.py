@@ -304,12 +304,12 @@ def rollback_restores(story: Story) -> Iterator[str]:
             return
         # The site may have succeeded in a later version of the stack, which failed for another reason.
         allowed = [{release} for release in range(earlier[-1].release, step.file.release)]
-        running = {each.release for each in story.now.of("site")}
+        running = {each.task_id: each.release for each in story.now.of("site")}
         # After a rollback by hand, the predecessor of a renamed site stays until the next deploy.
         own = {each.release for each in story.now.of("site") if each.service == story.world.site}
-        if (own or running) not in allowed:
+        if (own or set(running.values())) not in allowed:
             yield "the service's last version does not run"
-        elif any(each.release not in running for each in story.now.of("sidecar")):
+        elif any(each.release != running.get(each.partner_id) for each in story.now.of("sidecar")):
             yield "the sidecar has not returned"
 
 
