@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from orch_manager.admission import validation
@@ -182,7 +183,7 @@ class VolumeCalls:
                     self._give_up_snapshots(name)
             case "volume_prune":
                 pruned = [response for response in responses if response.result.HasField("volume_prune")]
-                await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
+                await self._record_removals({each.node_id: each.result.volume_prune.deleted for each in pruned})
                 # An interrupted prune may have deleted volumes without recording it.
                 check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
@@ -295,16 +296,20 @@ class VolumeCalls:
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")
 
-    async def _record_removals(self, by_node: dict[str, list[str]]) -> None:
+    async def _record_removals(self, by_node: Mapping[str, Sequence[str]]) -> None:
+        """A node can claim a vast number of names, so no step on the event loop may handle them all."""
         with translate_errors("cannot record the removal of a volume"):
             for node_id, names in by_node.items():
                 for first in range(0, len(names), _REMOVALS_PER_WRITE):
                     batch = names[first : first + _REMOVALS_PER_WRITE]
                     write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
-            for name in sorted({name for names in by_node.values() for name in names}):
-                unused = await in_thread(self._store, partial(self._unused_records, name))
-                if unused and not await self._may_exist(name, list(self._store.all(Node))):
+            asked: set[str] = set()
+            for name in chain.from_iterable(by_node.values()):
+                if name in asked or not await in_thread(self._store, partial(self._unused_records, name)):
+                    continue
+                asked.add(name)
+                if not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 
     async def _record_policies(self, call: VolumeCreateCall) -> None:
