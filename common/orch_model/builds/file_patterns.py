@@ -18,6 +18,9 @@ RULES_MAX = 100_000
 PATTERN_CHARACTERS_MAX = 4096
 #: Maximum number of alternatives that a line expands to. Each `**` inside a name doubles them.
 _ALTERNATIVES_MAX = 8
+#: Maximum number of ranges that end beyond Latin-1. `re` visits each of their characters, which takes milliseconds.
+_WIDE_RANGES_MAX = 32
+_WIDE_RANGE = re.compile(r"-\\?[^\x00-\xff]")
 _DOUBLE_STAR = re.compile(r"(?<!\\)\*\*+")
 _WILDCARD = re.compile(r"[*?\[\\]")
 _NAME_ENDS = r"(?=/|\Z)"
@@ -36,9 +39,21 @@ def component_regex(pattern: str) -> re.Pattern[str]:
     """Compiles the pattern of one path component.
 
     Raises:
-        PatternError: a bracket expression is unclosed or empty.
+        PatternError: a bracket expression is unclosed or empty, or the pattern is too large.
     """
+    _check_size([pattern])
     return re.compile(_component(pattern) + r"\Z", re.DOTALL)
+
+
+def _check_size(patterns: Iterable[str]) -> None:
+    """Refuses patterns that would be slow to compile."""
+    wide_ranges = 0
+    for pattern in patterns:
+        if len(pattern) > PATTERN_CHARACTERS_MAX:
+            raise PatternError(f"the pattern {pattern[:50]!r}... is longer than {PATTERN_CHARACTERS_MAX} characters")
+        wide_ranges += len(_WIDE_RANGE.findall(pattern.partition("[")[2]))
+    if wide_ranges > _WIDE_RANGES_MAX:
+        raise PatternError(f"more than {_WIDE_RANGES_MAX} ranges in [ ] end beyond U+00FF; use ? instead")
 
 
 def shell_regex(pattern: str, *, longest: bool) -> re.Pattern[str]:
@@ -66,8 +81,6 @@ def _join_pieces(pieces: list[str], any_character: str, *, longest: bool = True)
 
 def _component(pattern: str) -> str:
     """Returns the unanchored regular expression for one path component."""
-    if len(pattern) > PATTERN_CHARACTERS_MAX:
-        raise PatternError(f"the pattern {pattern[:50]!r}... is longer than {PATTERN_CHARACTERS_MAX} characters")
     pieces = [""]
     index = 0
     while index < len(pattern):
@@ -124,12 +137,12 @@ class IgnoreRules:
         """Compiles the lines.
 
         Raises:
-            PatternError: a line is malformed, or there are too many.
+            PatternError: a line is malformed or too large, or there are too many.
         """
         #: Whether each rule excludes or re-includes. `_names` and `_patterns` hold indexes into this list.
         self._excludes: list[bool] = []
         self._names: dict[str, int] = {}
-        self._patterns: list[tuple[int, re.Pattern[str]]] = []
+        patterns: dict[int, str] = {}
         for line in lines:
             text = line.strip()
             if not text or line.startswith("#"):
@@ -140,12 +153,14 @@ class IgnoreRules:
                 continue
             path = "/".join(parts)
             if has_wildcard(path):
-                self._patterns.append((len(self._excludes), path_regex(parts)))
+                patterns[len(self._excludes)] = path
             else:
                 self._names[path] = len(self._excludes)
             self._excludes.append(not negated)
-            if len(self._patterns) > PATTERNS_MAX or len(self._excludes) > RULES_MAX:
+            if len(patterns) > PATTERNS_MAX or len(self._excludes) > RULES_MAX:
                 raise PatternError(f"there are more than {PATTERNS_MAX} patterns, or {RULES_MAX} lines")
+        _check_size(patterns.values())
+        self._patterns = [(position, path_regex(path.split("/"))) for position, path in patterns.items()]
         self._patterns.reverse()
         self.has_exceptions = not all(self._excludes)
 
@@ -179,7 +194,7 @@ def _clean(text: str) -> list[str]:
         if part == "..":
             if not parts and not text.startswith("/"):
                 return []
-            parts = parts[:-1]
+            del parts[-1:]
         elif part not in ("", "."):
             parts.append(part)
     return parts

@@ -10,7 +10,7 @@ from orch_images.model import ImageConfig
 from orch_model.builds.dockerfile import stages
 from orch_model.builds.dockerfile.parser import parse
 from orch_model.builds.expand import ExpansionError, expand
-from orch_model.builds.file_patterns import IgnoreRules, PatternError
+from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex
 
 pytestmark = pytest.mark.timeout(60)
 LONG = "x" * 4096
@@ -81,12 +81,22 @@ def test_long_files_parse_in_linear_time(text: str) -> None:
     [
         lambda: IgnoreRules(f"*{number}" for number in range(2000)),
         lambda: IgnoreRules(f"name{number}" for number in range(200_000)),
+        lambda: IgnoreRules(f"{number}[a-\uffff]" for number in range(40)),
+        lambda: IgnoreRules(["[a-\\\uffff]/" * 40]),
+        lambda: component_regex("[a-\uffff]" * 40),
+        lambda: IgnoreRules(["?/" * 3000]),
     ],
 )
-def test_ignore_patterns_are_limited(make: Callable[[], IgnoreRules]) -> None:
-    """The number of wildcard patterns is limited. Literal names are cheap, so there may be many."""
-    with pytest.raises(PatternError, match="more than"):
+def test_ignore_patterns_are_limited(make: Callable[[], object]) -> None:
+    """What is slow to compile or match is limited. Literal names are cheap, so there may be many."""
+    with pytest.raises(PatternError, match=r"(more|longer) than"):
         make()
+
+
+def test_other_scripts_and_many_narrow_ranges_are_allowed() -> None:
+    rules = IgnoreRules(["[\u4e00-\u9fff]", *(f"{n}[a-z]" for n in range(40)), *(f"{n}-\u4e00*" for n in range(40))])
+    assert all(map(rules.ignores, ["\u4e2d", "39b", "39-\u4e00.txt"]))
+    assert not rules.ignores("b")
 
 
 def test_ignore_rules_apply_in_order() -> None:
