@@ -214,11 +214,12 @@ class ManagerCluster:
         await first.start()
         return first
 
-    async def join(self, through: ManagerNode | None = None, *, start: bool = True) -> ManagerNode:
-        """Adds a manager with the manager join token."""
+    async def join(self, through: ManagerNode | None = None, *, start: bool = True, token: str = "") -> ManagerNode:
+        """Adds a manager, by default with the cluster's first manager join token."""
         through = through or self.nodes[0]
         node = ManagerNode(self._directory, f"m{next(self._numbers)}")
-        token = JoinToken(self.trust.root_ca.certificate_digest, self.trust.root_ca.join_tokens.manager).to_text()
+        root_ca = self.trust.root_ca
+        token = token or JoinToken(root_ca.certificate_digest, root_ca.join_tokens.manager).to_text()
         joined = await certificate_renewal.join(through.address, token, hostname=node.name)
         node.install_identity(joined.identity)
         node.startup_args = ["--join", str(through.address)]

@@ -90,7 +90,9 @@ def test_a_follower_resumes_and_a_restore_is_a_gap(tmp_path: Path) -> None:
             await node.start()
             await node.write("restored")
             assert await configs_and_gaps(node) == ["history", "restored"]
-            second = await cluster.join()
+            async with orch.connect(f"unix://{node.socket}") as client:
+                tokens = await client.cluster.join_tokens()  # the restore has replaced them
+            second = await cluster.join(token=tokens.manager)
             await cluster.voters(2)
             assert await configs_and_gaps(second) == ["history", "restored"]
 
