@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import chain
 from typing import Final
 
 from orch_manager.admission import validation
@@ -183,7 +182,7 @@ class VolumeCalls:
                     self._give_up_snapshots(name)
             case "volume_prune":
                 pruned = [response for response in responses if response.result.HasField("volume_prune")]
-                await self._record_removals({each.node_id: each.result.volume_prune.deleted for each in pruned})
+                await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
                 # An interrupted prune may have deleted volumes without recording it.
                 check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
@@ -296,20 +295,19 @@ class VolumeCalls:
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")
 
-    async def _record_removals(self, by_node: Mapping[str, Sequence[str]]) -> None:
-        """A node can claim a vast number of names, so no step on the event loop may handle them all."""
+    async def _record_removals(self, by_node: dict[str, list[str]]) -> None:
+        recorded: set[str] = set()
         with translate_errors("cannot record the removal of a volume"):
             for node_id, names in by_node.items():
                 for first in range(0, len(names), _REMOVALS_PER_WRITE):
                     batch = names[first : first + _REMOVALS_PER_WRITE]
                     write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
-            asked: set[str] = set()
-            for name in chain.from_iterable(by_node.values()):
-                if name in asked or not await in_thread(self._store, partial(self._unused_records, name)):
-                    continue
-                asked.add(name)
-                if not await self._may_exist(name, list(self._store.all(Node))):
+                    recorded |= await in_thread(self._store, partial(self._with_unused_records, batch))
+            for name in sorted(recorded):
+                # The volumes of slots share a record, which may be gone by now.
+                unused = await in_thread(self._store, partial(self._unused_records, name))
+                if unused and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 
     async def _record_policies(self, call: VolumeCreateCall) -> None:
@@ -363,6 +361,9 @@ class VolumeCalls:
             specs += restorable_specs(services, self._store.all(Stack))
         mounts = (mount for spec in specs for mount in spec.task.container.mounts)
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
+
+    def _with_unused_records(self, names: Sequence[str]) -> set[str]:
+        return {name for name in names if self._unused_records(name)}
 
     def _unused_records(self, name: str) -> list[Volume]:
         for_slots = [item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern)]
