@@ -33,6 +33,7 @@ class MeteredLoop(VirtualTimeLoop):
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Runs a function in a thread, and waits for it to keep the order of events the same in every run."""
+        del executor
         with not_counted():
             before_s, done = time.clock_gettime(self._thread_clock), threading.Event()
             running = self._thread.submit(func, *args)
@@ -42,7 +43,8 @@ class MeteredLoop(VirtualTimeLoop):
                 is_done = done.wait(_SAMPLE_S)
                 now_s = time.clock_gettime(self._thread_clock)
                 self.longest_stall_s, before_s = max(self.longest_stall_s, now_s - before_s), now_s
-        return super().run_in_executor(executor, running.result)
+        # As on a real loop, the result arrives in a later turn. Otherwise a series of calls would count as one stall.
+        return asyncio.wrap_future(running, loop=self)
 
 
 @contextmanager

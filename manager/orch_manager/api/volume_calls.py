@@ -296,16 +296,13 @@ class VolumeCalls:
                 await self._store.update(write, reason="create volume")
 
     async def _record_removals(self, by_node: dict[str, list[str]]) -> None:
-        recorded: set[str] = set()
         with translate_errors("cannot record the removal of a volume"):
             for node_id, names in by_node.items():
                 for first in range(0, len(names), _REMOVALS_PER_WRITE):
                     batch = names[first : first + _REMOVALS_PER_WRITE]
                     write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
-                    recorded |= await in_thread(self._store, partial(self._with_unused_records, batch))
-            for name in sorted(recorded):
-                # The volumes of slots share a record, which may be gone by now.
+            for name in sorted({name for names in by_node.values() for name in names}):
                 unused = await in_thread(self._store, partial(self._unused_records, name))
                 if unused and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
@@ -361,9 +358,6 @@ class VolumeCalls:
             specs += restorable_specs(services, self._store.all(Stack))
         mounts = (mount for spec in specs for mount in spec.task.container.mounts)
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
-
-    def _with_unused_records(self, names: Sequence[str]) -> set[str]:
-        return {name for name in names if self._unused_records(name)}
 
     def _unused_records(self, name: str) -> list[Volume]:
         for_slots = [item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern)]
