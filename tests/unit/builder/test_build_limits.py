@@ -84,13 +84,17 @@ def test_long_files_parse_in_linear_time(text: str) -> None:
         lambda: IgnoreRules(f"{number}[a-\uffff]" for number in range(40)),
         lambda: IgnoreRules(["[a-\\\uffff]/" * 40]),
         lambda: component_regex("[a-\uffff]" * 40),
-        lambda: IgnoreRules(["?/" * 3000]),
     ],
 )
 def test_ignore_patterns_are_limited(make: Callable[[], object]) -> None:
     """What is slow to compile or match is limited. Literal names are cheap, so there may be many."""
-    with pytest.raises(PatternError, match=r"(more|longer) than"):
+    with pytest.raises(PatternError, match="more than"):
         make()
+
+
+def test_the_length_of_a_pattern_includes_all_its_names() -> None:
+    with pytest.raises(PatternError, match="longer than 4096"):
+        IgnoreRules(["?/" * 3000])
 
 
 def test_other_scripts_and_many_narrow_ranges_are_allowed() -> None:
