@@ -222,12 +222,19 @@ def test_hostile_streams(pools: tuple[Pool, Pool], tmp_path: Path) -> None:
     assert b.snapshots("data") == ["1", "2"]
 
 
+def write_zeros(path: Path, *, mebibytes: int) -> None:
+    # In User Mode Linux, each page of a buffer of zeros counts against the host's vm.max_map_count.
+    with path.open("wb") as file:
+        for _ in range(mebibytes):
+            file.write(bytes(1 << 20))
+
+
 def test_a_stream_cannot_fill_the_pool(pools: tuple[Pool, Pool]) -> None:
     """It is ended while the tasks of that node still have room, however well it compresses."""
     a, b = pools
     data = new_data(a)
-    (data / "zeros").write_bytes(bytes(200 << 20))
-    (b.path / "volumes/ballast").write_bytes(bytes(150 << 20))
+    write_zeros(data / "zeros", mebibytes=200)
+    write_zeros(b.path / "volumes/ballast", mebibytes=150)
     with pytest.raises(NoSpace):
         ship(a, b, data, "1")
     assert not b.snapshots("data")
