@@ -62,6 +62,8 @@ def file_figures(node: NodeLayout) -> Iterator[tuple[str, int]]:
             group = "/".join((name, *Path(directory).relative_to(root).parts[:1]))
             if group == "state/logs":
                 continue  # They stay for a week, within a budget that the test does not reach.
+            if group == "state/manager" and Path(directory).name == "events":
+                group = "stored events"
             for path in (Path(directory, entry) for entry in (*folders, *files)):
                 with suppress(FileNotFoundError):
                     yield f"{group} files", not re.search(r"/(audit|raft)/", str(path))
@@ -108,6 +110,8 @@ def growing(samples: list[Sample]) -> list[str]:
         first, last = before["orch_raft_last_index"], after["orch_raft_last_index"]
         if name.endswith("manager memory"):
             allowed += LOG_ENTRY_BYTES * max(0, min(last, 2 * defaults.SNAPSHOT_INTERVAL_ENTRIES) - first)
+        if name == "stored events bytes":  # they stay until they reach their limit
+            allowed += max(0, defaults.EVENT_STORE_BYTES - before[name])
         return after[name] - before[name] - allowed
 
     names = sorted(samples[-1].keys() - {"orch_raft_last_index"})
