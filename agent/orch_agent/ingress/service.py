@@ -71,6 +71,8 @@ class Ingress:
         self._check_at_s = 0.0
         self._has_failed = False
         self._silence = Alarm()
+        #: Whether HAProxy has taken clients since the node got its first route.
+        self._has_served = False
         #: The PID of the process that `_counted` describes, or "". None if it has counted for an earlier agent.
         self._counted_pid = None if process.is_enabled else ""
         self._counted: dict[tuple[str, str], Counter[str]] = {}
@@ -82,13 +84,17 @@ class Ingress:
     def problem(self) -> str:
         """Why this node cannot serve routes, and what to do about it. Empty if it can."""
         if self._silence.is_raised and not self.process.problem:
-            return "HAProxy has stopped answering; orch restarts it, so check the node's load if that does not help"
+            return "HAProxy does not answer; orch restarts it, so check the node's load if that does not help"
         return self.process.problem
 
     @property
     def has_routes(self) -> bool:
         """Whether routes are assigned to this node."""
         return bool(self._routed)
+
+    @property
+    def _is_wanted(self) -> bool:
+        return self.has_routes and not self._is_closed
 
     @property
     def is_serving(self) -> bool:
@@ -190,9 +196,13 @@ class Ingress:
 
     def _check_silence(self) -> None:
         """A proxy that hangs counts no errors, so the leader cannot tell that from a quiet night."""
-        is_silent = self.has_routes and not self.is_serving and self.process.is_enabled
-        duration_s = defaults.PROXY_SILENCE_MS / 1000
-        self._silence = self._silence.after(time.monotonic(), is_bad=is_silent, duration_s=duration_s)
+        self._has_served = self._is_wanted and (self._has_served or self.is_serving)
+        is_silent = self._is_wanted and not self.is_serving
+        if is_silent and self.process.problem:
+            is_silent = self._silence.is_raised  # nothing is being started, so there is no news either way
+        is_starting = self._is_wanted and not self._has_served
+        duration_ms = defaults.PROXY_START_MS if is_starting else defaults.PROXY_SILENCE_MS
+        self._silence = self._silence.after(time.monotonic(), is_bad=is_silent, duration_s=duration_ms / 1000)
 
     async def _try_round(self) -> float:
         """Runs a round, and returns the seconds until the next."""
@@ -227,7 +237,7 @@ class Ingress:
 
     async def _round(self, *, check_process: bool) -> bool:
         """Returns False if HAProxy is starting or reloading."""
-        is_wanted = bool(self._routed) and not self._is_closed
+        is_wanted = self._is_wanted
         if not is_wanted:
             await self.process.close_ports()
         elif self.process.needs_restart:

@@ -190,7 +190,7 @@ READY_CHECK_AGE_MS: Final = _group.add(
     "age of the last readiness check for which it does so", 60_000, "ms", "default", "otherwise nobody would notice"
 )
 PROXY_SILENCE_MS: Final = _group.add(
-    "silence of the proxy that is a problem", 15_000, "ms", "default", "a start or a reload takes less"
+    "silence of the proxy that is a problem", 15_000, "ms", "default", "a new one has its time to start"
 )
 PROXY_CONFIRM_MS: Final = _group.add(
     "time for which an assignment waits for the proxy", 10_000, "ms", "limit", "a dead proxy must not stop updates"

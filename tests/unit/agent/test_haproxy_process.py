@@ -9,11 +9,14 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from orch_agent.ingress.process import is_port_free
+from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_model.ingress.listing import routes_digest
+from orch_proto import defaults
 from orch_proto.node_pb2 import RoutesServedCall
 from polling import until
 from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, installed, read_head, route, with_rig
@@ -72,6 +75,40 @@ async def test_a_failed_first_reload_starts_afresh(rig: Rig) -> None:
     assert (await rig.ask("shop.test/")).status == 200
     assert answers == [False]
     assert rig.ingress.serves(question)
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_a_slow_start_is_no_problem(rig: Rig) -> None:
+    """On a busy host, it takes longer than a proxy that serves may be silent. A problem would fail the deploy."""
+    problems = set()
+    connect = rig.haproxy.connect
+
+    async def record_problem() -> RuntimeApi | None:
+        problems.add(rig.ingress.problem)
+        return await connect()
+
+    with patch.object(defaults, "PROXY_SILENCE_MS", 0), patch.object(rig.haproxy, "connect", record_problem):
+        await rig.assign("web", SHOP, tasks=["web"])
+        await rig.assign("web")
+        await until(lambda: rig.process is None and not rig.directory.exists())
+        await rig.assign("web", SHOP, tasks=["web"])
+        assert problems == {""}
+        os.kill(await rig.worker(), signal.SIGKILL)
+        await until(lambda: any("does not answer" in each for each in problems))
+
+
+@pytest.mark.long
+@with_rig(start_ms=3000)
+async def test_starts_that_never_serve_are_a_problem(rig: Rig) -> None:
+    """Each attempt answers the agent and then fails to reload. The time of all attempts counts."""
+    rig.haproxy.write_config = lambda: rig.haproxy.files.write("backends/b0.cfg", "global\n  damaged\n")
+    with patch.multiple(defaults, PROXY_START_MS=4000, PROXY_SILENCE_MS=2000):
+        await rig.assign("web", SHOP, tasks=["web"])
+        await until(lambda: rig.ingress.problem)
+        del rig.haproxy.write_config
+        await until(lambda: rig.ingress.is_serving and not rig.ingress.problem)
+    assert (await rig.ask("shop.test/")).status == 200
 
 
 @pytest.mark.promise
