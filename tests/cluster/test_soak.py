@@ -2,6 +2,7 @@
 
 ``ORCH_SOAK_COUNT`` says how often each operation runs, and ``ORCH_SOAK_ONLY`` selects some, separated by commas.
 A warm-up is followed by three equal phases. A leak grows in each of them, whereas a cache fills up and noise varies.
+With a count of a few hundred, caches are still filling in the last phase, and the test can fail.
 """
 
 from __future__ import annotations
