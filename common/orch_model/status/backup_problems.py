@@ -11,7 +11,6 @@ from orch_model.backups.causes import TARGET_CAUSES, Cause
 from orch_model.backups.repositories import STATE, subject_of, volume_of
 from orch_model.status.problem import ClusterProblem, Impact, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
-from orch_model.volumes.policies import record_name, slot_patterns
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from orch_support.text import first_few
@@ -112,14 +111,5 @@ def _about(snapshot: Snapshot, record: BackupRecord, verb: str) -> ClusterProble
         return ClusterProblem(key, Severity.WARNING, "cluster", name, "", "", command=command)
     command += f" {quote(volume)}"
     return ClusterProblem(
-        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=stack_of_volume(snapshot, volume)
+        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=snapshot.stack_of_volume(volume)
     )
-
-
-def stack_of_volume(snapshot: Snapshot, volume: str) -> str:
-    """Returns the stack of a service that mounts a volume, or an empty string."""
-    names = {volume, *slot_patterns(volume)}
-    for service in snapshot.services.values():
-        if any(record_name(mount.source) in names for mount in service.spec.task.container.mounts):
-            return snapshot.stack_name(service)
-    return ""

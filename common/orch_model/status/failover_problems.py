@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_model.events import FAILED_OVER
-from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import outage_advice
@@ -19,7 +18,7 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
         yield from (_without_leader(snapshot, volume, no_leader_key) for volume in snapshot.info.leased_volumes)
     for trouble in snapshot.info.failover_troubles:
         node = snapshot.node_name(trouble.node_id)
-        stack = stack_of_volume(snapshot, trouble.volume)
+        stack = snapshot.stack_of_volume(trouble.volume)
         if not trouble.is_due:
             yield ClusterProblem(
                 f"volume/{trouble.volume}/lease",
@@ -66,7 +65,7 @@ def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             _advice_after_failover(snapshot, event.object_name),
             "orch volume ls",
             since_unix_ms=event.timestamp_unix_ms,
-            stack=stack_of_volume(snapshot, event.object_name),
+            stack=snapshot.stack_of_volume(event.object_name),
         )
 
 
@@ -88,5 +87,5 @@ def _without_leader(snapshot: Snapshot, volume: str, no_leader_key: str) -> Clus
         "Restore the quorum. They then answer again without a restart.",
         "orch --stale cluster info",
         caused_by=no_leader_key,
-        stack=stack_of_volume(snapshot, volume),
+        stack=snapshot.stack_of_volume(volume),
     )

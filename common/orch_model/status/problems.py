@@ -32,7 +32,7 @@ from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import standby_problems, stranded_standby
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.status.user_problems import user_problems
-from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice, restored_name
+from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
@@ -416,11 +416,9 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         return
     services = snapshot.services.values()
     stack_by_service = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
-    stack_by_volume = {
-        mount.source: snapshot.stack_name(each) for each in services for mount in each.spec.task.container.mounts
-    }
     for copy in snapshot.info.left_behind_volumes:
-        stack = stack_by_volume.get(copy.volume, stack_by_volume.get(restored_name(copy.volume)))
+        user = snapshot.volume_user(copy.volume)
+        stack = snapshot.stack_name(user) if user else None
         if copy.replicas:
             stack = stack_by_service.get(copy.replicas[0].service_name, stack)
         if copy.state == VOLUME_COPY_STATE_LOST:

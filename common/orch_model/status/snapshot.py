@@ -13,6 +13,8 @@ from orch_model.services.releases import ROLLBACK_STATES
 from orch_model.services.task_counts import down_nodes
 from orch_model.services.vacancies import given_up_at_ms
 from orch_model.templates.placeholders import slot_name
+from orch_model.volumes.copies import restored_name
+from orch_model.volumes.patterns import VolumePatterns, named_mounts
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FAILURE_REASON_OOM
@@ -117,6 +119,21 @@ class Snapshot:
                 outputs[event.object_id] = event.output
                 outputs[event.attributes.get("service"), event.reason] = event.output
         return outputs
+
+    @cached_property
+    def _volume_users(self) -> VolumePatterns[Service]:
+        users = {pattern: each for each in self.services.values() for pattern, _ in named_mounts(each.spec)}
+        return VolumePatterns(users)
+
+    def volume_user(self, volume: str) -> Service | None:
+        """Returns a service that mounts a volume, or that mounted its data before a restore."""
+        users = self._volume_users.certain(volume) or self._volume_users.certain(restored_name(volume))
+        return users[0] if users else None
+
+    def stack_of_volume(self, volume: str) -> str:
+        """Returns the stack of the `volume_user`, or an empty string."""
+        user = self.volume_user(volume)
+        return self.stack_name(user) if user else ""
 
     def last_output(self, task: Task) -> str:
         """Returns the last output of a failed task. Of replicas that fail together, only one has a notable event."""

@@ -7,7 +7,6 @@ from dataclasses import replace
 from shlex import quote
 from typing import NamedTuple
 
-from orch_model.status.backup_problems import stack_of_volume
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import confirm_command, unconfirmed_reason
@@ -82,7 +81,7 @@ def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) ->
             "",
             "",
             command="orch volume ls",
-            stack=stack_of_volume(snapshot, copy.volume),
+            stack=snapshot.stack_of_volume(copy.volume),
         )
         problem = _conversion(snapshot, volume, about) if volume.needs_conversion else _standby(snapshot, volume, about)
         down = [key for key in (copy.node_id, copy.standby.node_id) if key in snapshot.down and key in nodes]

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.events import FAILED_OVER
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.status.explanation import Kind, explain
 from orch_model.status.problems import NO_LEADER, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -336,6 +337,24 @@ def test_a_volume_without_a_usable_copy_is_not_only_offered_for_removal() -> Non
     assert "volume create" not in find_problems(snapshot)[0].advice
     snapshot.info.volumes_without_usable_copy.append("data")
     assert "orch volume create --node node-1 data" in find_problems(snapshot)[0].advice
+
+
+@pytest.mark.parametrize(
+    ("source", "volume"),
+    [
+        ("data-{{ .Task.Slot }}", "data-2"),
+        ("data-{{.Task.Slot}}", "data-2-before-restore-20270101-120000"),
+        ("{{.Service.Name}}-data", "web-data"),
+    ],
+)
+def test_a_kept_copy_belongs_to_the_stack_that_mounts_it_with_a_placeholder(source: str, volume: str) -> None:
+    """Its record names no replica any more. Without a stack, the stack's status and notifications would omit it."""
+    snapshot = healthy()
+    (service,) = snapshot.services.values()
+    service.spec.annotations.labels[NAMESPACE_LABEL] = "shop"
+    service.spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source=source)
+    snapshot.info.left_behind_volumes.add(id="n1/data", volume=volume, state=types.VOLUME_COPY_STATE_DIVERGED)
+    assert only(snapshot).stack == "shop"
 
 
 def test_a_node_from_a_backup_is_a_problem_until_it_connects() -> None:

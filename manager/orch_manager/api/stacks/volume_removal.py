@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from orch_manager.state.owners import owner_by_name, stack_label
 from orch_manager.state.queries import name_of
-from orch_manager.state.stack_volumes import VolumePatterns, declarations, named_mounts
+from orch_manager.state.stack_volumes import declarations
 from orch_manager.state.volume_copies import LOST, copies_of, node_name
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import describe_owner
@@ -15,6 +15,7 @@ from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.copies import copy_state, is_from_before_restore, must_keep, restored_name
 from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.patterns import VolumePatterns, named_mounts
 from orch_proto.control_pb2 import NodeResponse, StackVolume
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Service, Stack, Volume
