@@ -31,10 +31,13 @@ from orch_gateway.web.feed import Feed, encode
 from orch_proto import defaults
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("gateway")
 #: What a call is taken to cost, apart from its `metered` blocks.
 _CALL_S: Final = 0.002
+#: How long a page's last answers may take to leave.
+_FLUSH_S: Final = 1.0
 #: These three are by user, because one can open many pages.
 _cpu_s: Final = RateLimit(defaults.PAGE_USER_CPU_PERCENT / 100, 1)
 _turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
@@ -124,9 +127,34 @@ class CallServer:
         self._running: dict[int, tuple[Call, asyncio.Task[None]]] = {}
         #: The size of each call's request and of its unread input.
         self._held: dict[tuple[int, str], int] = {}
+        #: One task writes for all calls. A call that was cancelled in its own write would leave the answer in the
+        #: socket's buffer, so a page that never reads could fill the memory.
+        self._outbox: asyncio.Queue[bytes] = asyncio.Queue(1)
 
     async def run(self) -> None:
         """Serves until the socket closes or the browser breaks the protocol. Then it cancels the remaining calls."""
+        async with TaskGroup() as group:
+            writer = group.create_task(self._write())
+            try:
+                await self._read()
+            finally:
+                # If the writer is cancelled, aiohttp goes on compressing, and then logs that the socket has closed.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_FLUSH_S):
+                        await self._outbox.join()
+                writer.cancel()
+
+    async def _write(self) -> None:
+        while True:
+            message = await self._outbox.get()
+            with suppress(ConnectionError):  # `_read` notices that too
+                await self._socket.send_frame(message, WSMsgType.TEXT)
+            self._outbox.task_done()
+
+    async def _send(self, text: str) -> None:
+        await self._outbox.put(text.encode())
+
+    async def _read(self) -> None:
         try:
             async for message in self._socket:
                 async with metered(self._viewer.principal):
@@ -188,10 +216,8 @@ class CallServer:
             async with aclosing(route.handler(call)) as answers:
                 async for answer in answers:
                     data = answer if isinstance(answer, str) else encode(answer)
-                    await self._socket.send_str(f'{{"id":{number},"data":{data}}}')
-            await self._socket.send_str(encode({"id": number, "done": True}))
-        except ConnectionError:
-            pass
+                    await self._send(f'{{"id":{number},"data":{data}}}')
+            await self._send(encode({"id": number, "done": True}))
         except OrchError as error:
             await self._fail(number, error)
         except UnicodeEncodeError:
@@ -214,8 +240,7 @@ class CallServer:
 
     async def _fail(self, number: int, error: OrchError) -> None:
         details = {"kind": type(error).__name__, "what": error.what, "why": error.why, "advice": error.advice}
-        with suppress(ConnectionError):
-            await self._socket.send_str(encode({"id": number, "error": details}))
+        await self._send(encode({"id": number, "error": details}))
 
 
 def _parse(text: str) -> Json | None:
