@@ -15,6 +15,7 @@ from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.issuer_settings import list_zones, remove_zone, set_external_account, set_zone
 from orch_manager.api.listing import Lister
 from orch_manager.api.logins import list_logins, remove_login, set_login
+from orch_manager.api.node_calls import call_nodes
 from orch_manager.api.notification_destinations import DestinationApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.rebalance import rebalance
@@ -24,35 +25,31 @@ from orch_manager.api.stacks.service import StackApi
 from orch_manager.api.stacks.volumes import StackVolumeApi
 from orch_manager.api.streams import StreamApi
 from orch_manager.api.threads import in_thread
-from orch_manager.api.usage import drop_foreign_usage
 from orch_manager.api.volume_calls import VolumeCalls
 from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.api.watching import watch
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.ownership import hide_other_stacks, is_visible
+from orch_manager.authorization.ownership import is_visible
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.errors import translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.route_certificates.issuer import Issuer
 from orch_manager.state.autolock import current_key, format_key
 from orch_manager.state.backups import settings_of
-from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import kind_of, redacted
-from orch_manager.state.routes import is_ingress
 from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
 from orch_manager.teams.calls import list_teams, remove_team, set_team
 from orch_model.ingress.entrances import held_routes
-from orch_model.nodes import REPEATABLE_CALLS
 from orch_model.services.modes import is_standalone
 from orch_proto import backups_pb2
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
-from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput, UsageCall
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task
+from orch_proto.node_pb2 import LogLines, RelayOutput
+from orch_proto.objects_pb2 import Cluster, Service, Task
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
@@ -491,35 +488,7 @@ class ControlService(ControlServicer):
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a short request to one node or to all ready nodes."""
         del context
-        if answer := await self._volumes.give_up(request.call, request.node):
-            return control.CallNodesResponse(answers=[answer])
-        only = resolve(self._store, Node, request.node) if request.node else None
-        nodes = [] if request.call.volume_list.only_recorded else await self._calls.nodes_to_call(only)
-        if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):
-            nodes += self._calls.unattached_nodes()  # so that the user learns which ones were left out
-        if wanted := set(request.node_ids):
-            nodes = [node for node in nodes if node.id in wanted]
-        if request.call.usage.detail == UsageCall.DETAIL_REQUESTS:  # other nodes could only invent them
-            nodes = [node for node in nodes if is_ingress(self._store, node.id)]
-        if request.call.HasField("image_resolve"):
-            add_credentials(self._store, request.call.image_resolve)
-        responses = await self._volumes.send(request.call, nodes)
-        if not responses or any(response.result.error.code == "UNAVAILABLE" for response in responses):
-            # If the nodes have left for a new leader, this fails, and the call is repeated there.
-            await self._confirm_leadership(request.call)
-        await self._volumes.complete(request.call, responses, only)
-        if request.call.HasField("usage"):
-            await in_thread(self._store, partial(drop_foreign_usage, self._store, responses))
-        if current_call().caller.team:
-            for response in responses:
-                await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
-        return control.CallNodesResponse(answers=responses)
-
-    async def _confirm_leadership(self, call: NodeCall) -> None:
-        if call.WhichOneof("call") in REPEATABLE_CALLS and not call.volume_list.only_recorded:
-            await self._barrier(stale=False)
-            if not self._calls.is_leader:
-                raise LeaderRequired("cannot call the nodes")
+        return await call_nodes(self._store, self._calls, self._volumes, request)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
         """Streams log lines."""

@@ -1,0 +1,68 @@
+"""Passes a user's short request on to nodes, and checks their answers."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from orch_manager.api.threads import in_thread
+from orch_manager.api.usage import drop_foreign_usage
+from orch_manager.api.volume_calls import VolumeCalls
+from orch_manager.authorization.lookup import resolve
+from orch_manager.authorization.ownership import hide_other_stacks
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.state.logins import add_credentials
+from orch_manager.state.routes import is_ingress
+from orch_manager.store.store import Store
+from orch_model.nodes import REPEATABLE_CALLS
+from orch_proto.control_pb2 import CallNodesRequest, CallNodesResponse
+from orch_proto.node_pb2 import NodeCall, UsageCall
+from orch_proto.objects_pb2 import Node
+from orch_rpc.authorization import current_call
+
+
+async def call_nodes(
+    store: Store, calls: NodeCallClient, volumes: VolumeCalls, request: CallNodesRequest
+) -> CallNodesResponse:
+    """Sends a call to one node or to all ready nodes, and returns what the caller may see of their answers.
+
+    Raises:
+        LeaderRequired: the nodes have left for a new leader, where the call can be repeated.
+        OrchError: the node is unknown, or a call about volumes is refused.
+    """
+    call = request.call
+    if answer := await volumes.give_up(call, request.node):
+        return CallNodesResponse(answers=[answer])
+    only = resolve(store, Node, request.node) if request.node else None
+    nodes = await _recipients(store, calls, request, only)
+    if call.HasField("image_resolve"):
+        add_credentials(store, call.image_resolve)
+    responses = await volumes.send(call, nodes)
+    if not responses or any(response.result.error.code == "UNAVAILABLE" for response in responses):
+        await _confirm_leadership(store, calls, call)
+    await volumes.complete(call, responses, only)
+    if call.HasField("usage"):
+        await in_thread(store, partial(drop_foreign_usage, store, responses))
+    if current_call().caller.team:
+        for response in responses:
+            await in_thread(store, partial(hide_other_stacks, store, response.result))
+    return CallNodesResponse(answers=responses)
+
+
+async def _recipients(store: Store, calls: NodeCallClient, request: CallNodesRequest, only: Node | None) -> list[Node]:
+    nodes = [] if request.call.volume_list.only_recorded else await calls.nodes_to_call(only)
+    if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):
+        nodes += calls.unattached_nodes()  # so that the user learns which ones were left out
+    if wanted := set(request.node_ids):
+        nodes = [node for node in nodes if node.id in wanted]
+    if request.call.usage.detail == UsageCall.DETAIL_REQUESTS:  # other nodes could only invent them
+        nodes = [node for node in nodes if is_ingress(store, node.id)]
+    return nodes
+
+
+async def _confirm_leadership(store: Store, calls: NodeCallClient, call: NodeCall) -> None:
+    if call.WhichOneof("call") in REPEATABLE_CALLS and not call.volume_list.only_recorded:
+        with translate_errors("cannot read the cluster's state"):
+            await store.read_barrier()
+        if not calls.is_leader:
+            raise LeaderRequired("cannot call the nodes")
