@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Coroutine
 from typing import Any
 from unittest.mock import Mock, patch
@@ -12,11 +13,19 @@ import pytest
 from orch_manager.backups.groups import group_of
 from orch_manager.state import volume_copies
 from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
 from orch_model.templates.placeholders import expand
+from orch_model.volumes.policies import SLOT
 from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Volume
+from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import LOCAL
 from simulation.backup_rig import Rig, with_target
 from simulation.cluster import SimulatedCluster
+from simulation.costs import assert_no_growth, lines_run
+from simulation.virtual_time import run
 from simulation.volume_rig import database, simulated
 
 
@@ -78,3 +87,28 @@ async def test_groups_are_not_searched_in_the_reserved_threads(rig: Rig) -> None
         await rig.control._backups._operations.find_group("shop_data")
     owner, _ = read.call_args.args
     assert owner
+
+
+def test_the_numbers_in_a_volumes_name_add_nothing_to_the_cost_of_the_status() -> None:
+    """A worker chooses the names that it lists, and any number in them might be a slot."""
+
+    async def cost(name: str) -> Counter[str]:
+        cluster = SimulatedCluster(1, nodes=1)
+        await cluster.start()
+        per_slot = VolumeSpec(annotations={"name": f"data-{SLOT}"}, snapshots=SNAPSHOT_METHOD_BTRFS)
+
+        def fill(transaction: Transaction) -> None:
+            transaction.create(Volume(id="per-slot", spec=per_slot))
+            for number in range(20):
+                found = LocalVolume(name=f"{name}-{number}", is_subvolume=True)
+                volume_copies.record_found(transaction, "node0", found)
+                volume_copies.record_created(transaction, found.name, "node0", holds_data=True)
+
+        await cluster.store.update(fill, reason="test")
+        calling_as(LOCAL)
+        with lines_run() as lines:
+            await cluster.manager.control._cluster.info(stale=False)
+        await cluster.finish()
+        return lines
+
+    assert_no_growth(run(cost("data-1")), run(cost("data" + "-1" * 100)))

@@ -28,6 +28,7 @@ OFF: Final = "off"
 SLOT: Final = "{{.Task.Slot}}"
 #: Beside a digit, the slot could not be told from the rest of the name.
 _WRITTEN_SLOT: Final = re.compile(r"(?<![0-9])\{\{\s*\.Task\.Slot\s*\}\}(?![0-9])")
+_NUMBER: Final = re.compile(r"[0-9]+")
 
 
 def _parse_kept(text: str) -> int:
@@ -191,7 +192,12 @@ def is_record_name(name: str) -> bool:
 
 def slot_patterns(volume: str) -> list[str]:
     """Returns the names with `SLOT` that can expand to a volume's name."""
-    return [volume[: number.start()] + SLOT + volume[number.end() :] for number in re.finditer(r"[0-9]+", volume)]
+    return [volume[: number.start()] + SLOT + volume[number.end() :] for number in _NUMBER.finditer(volume)]
+
+
+def name_shape(name: str) -> str:
+    """Returns a name with a zero for each number and for `SLOT`. A volume has the shape of its `slot_patterns`."""
+    return _NUMBER.sub("0", name.replace(SLOT, "0"))
 
 
 def policy_problems(spec: VolumeSpec) -> Iterator[tuple[Policy, str, str]]:

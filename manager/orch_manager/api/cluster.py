@@ -247,10 +247,11 @@ class ClusterApi:
         volumes = sorted({copy.volume for copy in response.left_behind_volumes})
         response.volumes_without_usable_copy.extend(name for name in volumes if not has_current_copy(self._store, name))
         response.troubled_backups.extend(troubled_records(self._store, self._clock.unix_ms())[:_TROUBLED_BACKUPS])
-        troubled = troubled_volumes(self._store, self._clock.unix_ms())
+        on_btrfs = btrfs_copies(self._store)
+        troubled = troubled_volumes(self._store, on_btrfs, self._clock.unix_ms())
         visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))
         response.troubled_volumes.extend(islice(visible, _LEFT_BEHIND_VOLUMES))
-        leased = (copy.volume for copy in btrfs_copies(self._store) if copy.is_leased and copy.state == CURRENT)
+        leased = (copy.volume for copy in on_btrfs if copy.is_leased and copy.state == CURRENT)
         response.leased_volumes.extend(
             islice((name for name in leased if is_name_visible(self._store, Volume, name)), _LEFT_BEHIND_VOLUMES)
         )

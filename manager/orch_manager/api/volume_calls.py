@@ -22,7 +22,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import volumes_by_record
 from orch_manager.state.owners import owner_of_new
-from orch_manager.state.protection import has_standby, is_volume_protected, policies_of
+from orch_manager.state.protection import has_standby, is_volume_protected, policies_of, records_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -49,7 +49,7 @@ from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
-from orch_model.volumes.policies import OFF, POLICY_LABELS, slot_patterns
+from orch_model.volumes.policies import OFF, POLICY_LABELS
 from orch_model.volumes.protection import PROTECTING_LABELS, is_on_btrfs
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
@@ -360,7 +360,7 @@ class VolumeCalls:
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
 
     def _unused_records(self, name: str) -> list[Volume]:
-        for_slots = [item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern)]
+        for_slots = [item for item in records_of(self._store, name) if item.spec.annotations.name != name]
         volumes = volumes_by_record(self._store, for_slots)
         emptied = (item for item in for_slots if not volumes[item.spec.annotations.name])
         records = [item for item in (*self._store.find(Volume, name=name), *emptied) if not item.stack_id]

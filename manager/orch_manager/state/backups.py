@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.protection import policies_of
 from orch_manager.store.tables import StoreReader
-from orch_model.volumes.policies import SLOT, slot_patterns
+from orch_model.volumes.policies import SLOT, name_shape, slot_patterns
 from orch_proto.backups_pb2 import BackupPolicy, BackupSettings
 from orch_proto.objects_pb2 import Volume, VolumeCopy
 
@@ -35,8 +35,8 @@ def volumes_by_record(reader: StoreReader, records: Iterable[Volume]) -> dict[st
     """
     teams = {record.spec.annotations.name: record.team for record in records}
     volumes = {name: [name] if SLOT not in name and reader.find(VolumeCopy, volume=name) else [] for name in teams}
-    if prefixes := tuple({name.partition(SLOT)[0] for name in teams if SLOT in name}):
-        for volume in sorted({copy.volume for copy in reader.all(VolumeCopy) if copy.volume.startswith(prefixes)}):
+    if shapes := {name_shape(name) for name in teams if SLOT in name}:
+        for volume in sorted({copy.volume for copy in reader.all(VolumeCopy) if name_shape(copy.volume) in shapes}):
             owner = owner_by_name(reader, Volume, volume)
             for pattern in slot_patterns(volume):
                 if teams.get(pattern) == owner:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from orch_manager.state.backups import volumes_of_records
-from orch_manager.state.protection import has_standby, policies_of
+from orch_manager.state.protection import has_standby, policies_of, records_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, is_usable, known_state
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.status.standby_problems import lacks_protection
-from orch_model.volumes.policies import slot_patterns
 from orch_model.volumes.protection import is_on_btrfs
 from orch_proto.control_pb2 import VolumeProtection
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
@@ -31,7 +30,7 @@ def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
     if copy.is_subvolume and cluster_of(reader).backups_paused_since_unix_ms:
         return False  # a restored state may be older than the key
     # The volume of a removed stack has no record. It keeps its form, which the next deploy probably wants again.
-    return any(reader.find(Volume, name=name) for name in (copy.volume, *slot_patterns(copy.volume)))
+    return bool(records_of(reader, copy.volume))
 
 
 def protection_of(reader: StoreReader, copy: VolumeCopy) -> VolumeProtection:
@@ -45,9 +44,9 @@ def protection_of(reader: StoreReader, copy: VolumeCopy) -> VolumeProtection:
     return found
 
 
-def troubled_volumes(reader: StoreReader, now_ms: int) -> Iterator[VolumeProtection]:
-    """Yields the copies that await a conversion, lack a recent standby, or have one and are out of reach."""
-    for copy in btrfs_copies(reader):
+def troubled_volumes(reader: StoreReader, copies: Iterable[VolumeCopy], now_ms: int) -> Iterator[VolumeProtection]:
+    """Yields the `btrfs_copies` that await a conversion, lack a recent standby, or have one and are out of reach."""
+    for copy in copies:
         found = protection_of(reader, copy)
         is_out_of_reach = not node_is_up(reader.get(Node, copy.node_id))
         has_or_needs_standby = found.standby_ms or found.copy.standby.snapshot_id  # one outlasts its key in an outage

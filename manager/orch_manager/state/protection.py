@@ -5,19 +5,27 @@ from __future__ import annotations
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import should_be_manager
 from orch_manager.store.tables import StoreReader
-from orch_model.volumes.policies import slot_patterns
+from orch_model.volumes.policies import name_shape, slot_patterns
 from orch_model.volumes.protection import has_policy, is_protected
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 
 
+def records_of(reader: StoreReader, volume: str) -> list[Volume]:
+    """Returns the record with a volume's name, and then those with a slot that can expand to it."""
+    names = [volume]
+    # A node can list thousands of names with a hundred numbers each, so they are not all tried in vain.
+    if reader.find(Volume, slot_shape=name_shape(volume)):
+        names += slot_patterns(volume)
+    return [record for name in names for record in reader.find(Volume, name=name)]
+
+
 def policies_of(reader: StoreReader, volume: str) -> VolumeSpec:
     """Returns the spec with a volume's backup, snapshots, standby and failover. It is empty if it has none of them."""
-    for name in (volume, *slot_patterns(volume)):
-        for record in reader.find(Volume, name=name):
-            if has_policy(record.spec) and record.team == owner_by_name(reader, Volume, volume):
-                return record.spec
+    for record in records_of(reader, volume):
+        if has_policy(record.spec) and record.team == owner_by_name(reader, Volume, volume):
+            return record.spec
     return VolumeSpec()
 
 
