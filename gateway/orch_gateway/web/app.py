@@ -31,6 +31,7 @@ from orch_rpc.addresses import Address
 from orch_rpc.rate_limit import RateLimit
 
 _HEARTBEAT_S: Final = 30.0
+_CLOSING_S: Final = 3.0
 _SHUTDOWN_GRACE_S: Final = 0.5
 _SECRET: Final = re.compile(r"[0-9a-f]{1,64}")
 _SIGN_IN_BYTES: Final = 1024
@@ -153,6 +154,8 @@ class PageServer:
                     ended.add_done_callback(lambda _: serving.cancel())
                     await asyncio.wait({serving})
                 finally:
+                    # Closing waits for the peer to read, and the page no longer counts against any limit.
+                    connection.allow(seconds=_CLOSING_S)
                     serving.cancel()
                     await asyncio.wait({serving})
                 if ended.done():

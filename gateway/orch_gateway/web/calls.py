@@ -36,8 +36,6 @@ from orch_support.cancellation import TaskGroup
 _log = loggers.get("gateway")
 #: What a call is taken to cost, apart from its `metered` blocks.
 _CALL_S: Final = 0.002
-#: How long a page's last answers may take to leave.
-_FLUSH_S: Final = 1.0
 #: These three are by user, because one can open many pages.
 _cpu_s: Final = RateLimit(defaults.PAGE_USER_CPU_PERCENT / 100, 1)
 _turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
@@ -134,22 +132,20 @@ class CallServer:
     async def run(self) -> None:
         """Serves until the socket closes or the browser breaks the protocol. Then it cancels the remaining calls."""
         async with TaskGroup() as group:
-            writer = group.create_task(self._write())
-            try:
-                await self._read()
-            finally:
-                # If the writer is cancelled, aiohttp goes on compressing, and then logs that the socket has closed.
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_FLUSH_S):
-                        await self._outbox.join()
-                writer.cancel()
+            writer = group.create_task(self._write_outbox())
+            await self._read()
+            writer.cancel()
 
-    async def _write(self) -> None:
+    async def _write_outbox(self) -> None:
         while True:
             message = await self._outbox.get()
-            with suppress(ConnectionError):  # `_read` notices that too
-                await self._socket.send_frame(message, WSMsgType.TEXT)
-            self._outbox.task_done()
+            # After a cancellation, aiohttp would finish compressing, and then log that the socket has closed.
+            # So the last write is left to end with the connection.
+            await asyncio.shield(self._write(message))
+
+    async def _write(self, message: bytes) -> None:
+        with suppress(ConnectionError):  # `_read` notices that too
+            await self._socket.send_frame(message, WSMsgType.TEXT)
 
     async def _send(self, text: str) -> None:
         await self._outbox.put(text.encode())
