@@ -122,7 +122,11 @@ class Snapshot:
 
     @cached_property
     def _volume_users(self) -> VolumePatterns[Service]:
-        users = {pattern: each for each in self.services.values() for pattern, _ in named_mounts(each.spec)}
+        users: dict[str, Service] = {}
+        stacks_first = sorted(self.services.values(), key=lambda service: not self.stack_name(service))
+        for service in stacks_first:
+            for pattern, _ in named_mounts(service.spec):
+                users.setdefault(pattern, service)
         return VolumePatterns(users)
 
     def volume_user(self, volume: str) -> Service | None:

@@ -357,6 +357,16 @@ def test_a_kept_copy_belongs_to_the_stack_that_mounts_it_with_a_placeholder(sour
     assert only(snapshot).stack == "shop"
 
 
+@pytest.mark.parametrize("order", [("web", "dump"), ("dump", "web")])
+def test_a_service_without_a_stack_does_not_take_a_volume_from_its_stack(order: tuple[str, str]) -> None:
+    """Its problems would leave that stack's status and notifications."""
+    services = {name: Service(id=name) for name in order}
+    services["web"].spec.annotations.labels[NAMESPACE_LABEL] = "shop"
+    for service in services.values():
+        service.spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source="data")
+    assert replace(healthy(), services=services).stack_of_volume("data") == "shop"
+
+
 def test_a_node_from_a_backup_is_a_problem_until_it_connects() -> None:
     """It is stored as ready, and its tasks as running, although its host may be gone."""
     snapshot = healthy()
