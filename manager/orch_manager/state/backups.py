@@ -35,8 +35,11 @@ def volumes_by_record(reader: StoreReader, records: Iterable[Volume]) -> dict[st
     """
     teams = {record.spec.annotations.name: record.team for record in records}
     volumes = {name: [name] if SLOT not in name and reader.find(VolumeCopy, volume=name) else [] for name in teams}
-    if shapes := {name_shape(name) for name in teams if SLOT in name}:
-        for volume in sorted({copy.volume for copy in reader.all(VolumeCopy) if name_shape(copy.volume) in shapes}):
+    if prefixes := tuple({name.partition(SLOT)[0] for name in teams if SLOT in name}):
+        shapes = set(map(name_shape, teams))
+        for volume in sorted({copy.volume for copy in reader.all(VolumeCopy) if copy.volume.startswith(prefixes)}):
+            if name_shape(volume) not in shapes:
+                continue
             owner = owner_by_name(reader, Volume, volume)
             for pattern in slot_patterns(volume):
                 if teams.get(pattern) == owner:

@@ -15,7 +15,7 @@ from orch_proto.specs_pb2 import VolumeSpec
 def records_of(reader: StoreReader, volume: str) -> list[Volume]:
     """Returns the record with a volume's name, and then those with a slot that can expand to it."""
     names = [volume]
-    # A node can list thousands of names with a hundred numbers each, so they are not all tried in vain.
+    # Each number in the name costs a search, and a node can list thousands of names with a hundred numbers.
     if reader.find(Volume, slot_shape=name_shape(volume)):
         names += slot_patterns(volume)
     return [record for name in names for record in reader.find(Volume, name=name)]
