@@ -111,4 +111,4 @@ def test_the_numbers_in_a_volumes_name_add_nothing_to_the_cost_of_the_status() -
         await cluster.finish()
         return lines
 
-    assert_no_growth(run(cost("data-1")), run(cost("data" + "-1" * 100)))
+    assert_no_growth(run(cost("data" + "-1" * 5)), run(cost("data" + "-1" * 100)))

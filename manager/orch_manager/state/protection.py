@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import should_be_manager
 from orch_manager.store.tables import StoreReader
@@ -11,14 +13,16 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 
+_FEW_PATTERNS: Final = 3
+
 
 def records_of(reader: StoreReader, volume: str) -> list[Volume]:
     """Returns the record with a volume's name, and then those with a slot that can expand to it."""
-    names = [volume]
-    # Each number in the name costs a search, and a node can list thousands of names with a hundred numbers.
-    if reader.find(Volume, slot_shape=name_shape(volume)):
-        names += slot_patterns(volume)
-    return [record for name in names for record in reader.find(Volume, name=name)]
+    patterns = slot_patterns(volume)
+    # A node can list thousands of names with a hundred numbers each. One search rules out all their patterns.
+    if len(patterns) > _FEW_PATTERNS and not reader.find(Volume, slot_shape=name_shape(volume)):
+        patterns = []
+    return [record for name in (volume, *patterns) for record in reader.find(Volume, name=name)]
 
 
 def policies_of(reader: StoreReader, volume: str) -> VolumeSpec:
