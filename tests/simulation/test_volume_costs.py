@@ -12,6 +12,7 @@ import pytest
 
 from orch_manager.backups.groups import group_of
 from orch_manager.state import volume_copies
+from orch_manager.state.protection import policies_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.templates.placeholders import expand
@@ -112,3 +113,11 @@ def test_the_numbers_in_a_volumes_name_add_nothing_to_the_cost_of_the_status() -
         return lines
 
     assert_no_growth(run(cost("data" + "-1" * 5)), run(cost("data" + "-1" * 100)))
+
+
+@simulated
+async def test_a_slot_among_many_numbers_still_finds_its_policies(cluster: SimulatedCluster) -> None:
+    spec = VolumeSpec(annotations={"name": f"v1.22.3-{SLOT}-40"}, snapshots=SNAPSHOT_METHOD_BTRFS)
+    await cluster.store.update(lambda tx: tx.create(Volume(id="per-slot", spec=spec)), reason="test")
+    assert policies_of(cluster.store, "v1.22.3-17-40") == spec
+    assert policies_of(cluster.store, "v1.22.4-17-40") == VolumeSpec()

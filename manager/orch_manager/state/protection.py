@@ -13,16 +13,16 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 
-_FEW_PATTERNS: Final = 3
+_FEW_NUMBERS: Final = 3
 
 
 def records_of(reader: StoreReader, volume: str) -> list[Volume]:
     """Returns the record with a volume's name, and then those with a slot that can expand to it."""
-    patterns = slot_patterns(volume)
+    shape = name_shape(volume)
     # A node can list thousands of names with a hundred numbers each. One search rules out all their patterns.
-    if len(patterns) > _FEW_PATTERNS and not reader.find(Volume, slot_shape=name_shape(volume)):
-        patterns = []
-    return [record for name in (volume, *patterns) for record in reader.find(Volume, name=name)]
+    is_ruled_out = shape.count("0") > _FEW_NUMBERS and not reader.find(Volume, slot_shape=shape)
+    names = [volume] if is_ruled_out else [volume, *slot_patterns(volume)]
+    return [record for name in names for record in reader.find(Volume, name=name)]
 
 
 def policies_of(reader: StoreReader, volume: str) -> VolumeSpec:
