@@ -37,7 +37,7 @@ test_needs=(
   '/usr/lib/*/pdns/libgsqlite3backend.so:pdns-backend-sqlite3'
 )
 # Chromium without a user interface needs far fewer libraries. Ubuntu offers Chromium only as a snap, which cannot run in
-# the tests' namespaces; tests/web uses another build if it finds one, and is skipped otherwise.
+# the tests' namespaces; tests/e2e/web uses another build if it finds one, and is skipped otherwise.
 if grep -qx ID=debian /etc/os-release 2>/dev/null; then
   test_needs+=(chromium-headless-shell:chromium-headless-shell '/usr/share/fonts/*/dejavu/DejaVuSansMono.ttf:fonts-dejavu-core')
 fi

@@ -9,12 +9,16 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-import process_state
-from cluster.playground_driver import DATASTORE
-from cluster.shared_playgrounds import clean, playground, trio  # noqa: F401 -- fixtures
+from support import process_state
+from support.cluster.playground_driver import DATASTORE
+from support.cluster.shared_playgrounds import clean, playground, trio  # noqa: F401 -- fixtures
 
 # Tests run administration tools, which are not on an ordinary user's PATH.
 os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
+
+# For an ordinary user, orchd derives the default of --run-dir from this variable, which `su` and containers do not set.
+if os.geteuid() != 0:
+    os.environ.setdefault("XDG_RUNTIME_DIR", f"/run/user/{os.geteuid()}")
 
 # The tests deploy hundreds of times, so new tasks are monitored briefly. Benchmarks do not load this file.
 os.environ["ORCH_MONITOR"] = "500ms"
@@ -47,12 +51,6 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
     after = process_state.snapshot(descriptors)
     changed = [name for name in before | after if before.get(name) != after.get(name)]
     assert not changed, f"the test changed its own process ({', '.join(changed)}): use monkeypatch or in_child"
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end."""
-    directories = {"journeys", "cluster"}
-    items.sort(key=lambda item: not (item.path.parent.name in directories and item.get_closest_marker("slow")))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

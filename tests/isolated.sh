@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a command in new network and mount namespaces. Needs root.
 #
-#   tests/isolated.sh .venv/bin/pytest tests/cluster/test_stack.py
+#   tests/isolated.sh .venv/bin/pytest tests/e2e/cluster/services/test_stack.py
 #
 # No packet can leave, and runs in parallel do not see each other's ports, links, firewall rules and mounts.
 set -euo pipefail

@@ -6,66 +6,72 @@
 #   tests/long.sh [...] -- ARGS    passes ARGS to pytest
 set -euo pipefail
 cd "$(dirname "$0")/.."
-source tests/groups.sh
+source tests/scripts/groups.sh
 
 usual_parts=(unit simulation fuzz node gateway web journeys cluster releases routes volumes outages load etcd versions faults)
 all_parts=("${usual_parts[@]}" soak guest)
 
-on_two_cores=(--numprocesses 2 --dist worksteal)
-routes=(tests/cluster/test_{route,guard}*.py)
-volumes=(tests/cluster/test_volume*.py)
-load=(tests/cluster/test_{load,network_soak}.py)
-in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_{careful_releases,outages,soak}.py)
+cluster=tests/e2e/cluster
+node=(tests/integration/{network,runtime,runtime_images} tests/compatibility)
+load=("$cluster"/networks/test_{load,network_soak}.py)
+in_other_parts=(
+  "${load[@]}" "$cluster"/{routes,volumes,services/test_careful_releases.py,monitoring/test_outages.py,nodes/test_soak.py}
+)
 # The engine matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
 engine_dependent=(
-  tests/cluster/test_{address_change,client_failover,consensus,disaster_recovery,kills,node_failure,power_loss}.py
-  tests/cluster/test_{prune_failover,shutdown,stack,status,upgrade,users,without_managers}.py
+  "$cluster"/managers/test_{client_failover,consensus,disaster_recovery,power_loss,prune_failover,upgrade,without_managers}.py
+  "$cluster"/nodes/test_{address_change,kills,node_failure}.py
+  "$cluster"/{services/test_shutdown,services/test_stack,monitoring/test_status,access/test_users}.py
 )
+all_tiers=(--tier={fast,default,slow,long})
 
 run_part() {
   case $1 in
-    unit) test_group unit "${unprivileged[@]}" -m "(long and not promise) or hypothesis" "${on_two_cores[@]}" ;;
+    unit)
+      test_group unit tests/{unit,integration} "${node[@]/#/--ignore=}" "${all_tiers[@]}" \
+        -m "(long and not slow) or hypothesis" "${on_two_cores[@]}" ;;
     simulation | fuzz) test_group "$1" "tests/$1" --tier long "${on_two_cores[@]}" ;;
-    node) root_group node tests/{network,runtime,runtime_images,compatibility} --tier long --dist worksteal ;;
-    gateway | web) root_group "$1" "tests/$1" --tier long ;;
+    node) root_group node "${node[@]}" --tier long --dist worksteal ;;
+    gateway) root_group gateway tests/e2e/docker --tier long ;;
+    web) root_group web tests/e2e/web --tier long ;;
     journeys)
       fetch_image_packages debian
-      root_group journeys tests/journeys --tier long --dist worksteal ;;
+      root_group journeys tests/e2e/docs --tier long --dist worksteal ;;
     cluster)
       if command -v micromamba >/dev/null; then fetch_image_packages; fi
-      root_group cluster tests/cluster "${in_other_parts[@]/#/--ignore=}" --tier long ;;
+      root_group cluster tests/e2e/cluster "${in_other_parts[@]/#/--ignore=}" --tier long ;;
     releases)
       fetch_image_packages debian
       group alembic fetch_alembic /var/cache/orch-tests/alembic
-      alone releases tests/cluster/test_careful_releases.py --tier long ;;
-    routes) root_group routes "${routes[@]}" --tier long --dist worksteal ;;
+      alone releases tests/e2e/cluster/services/test_careful_releases.py --tier long ;;
+    routes) root_group routes "$cluster/routes" --tier long --dist worksteal ;;
     volumes)
       fetch_image_packages debian
-      root_group volumes "${volumes[@]}" --tier long --dist worksteal ;;
-    outages) root_group outages tests/cluster/test_outages.py --tier long --dist worksteal ;;
+      root_group volumes "$cluster/volumes" --tier long --dist worksteal ;;
+    outages) root_group outages tests/e2e/cluster/monitoring/test_outages.py --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
-    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" ;;
+    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" "${all_tiers[@]}" ;;
     versions)
-      with_newer etcd tests/unit/{consensus,etcd} tests/cluster/test_playground_etcd.py
-      with_newer haproxy "${routes[@]}" tests/unit/agent/test_{haproxy*,route_traffic}.py ;;
+      with_newer etcd tests/integration/{consensus,etcd} tests/e2e/cluster/nodes/test_playground_etcd.py
+      with_newer haproxy "$cluster/routes" tests/integration/haproxy ;;
     faults)
-      alone faults tests/faults --tier long
-      ORCH_TEST_DATASTORE=etcd alone "faults on etcd" tests/faults --tier promise ;;
+      alone faults tests/e2e/faults --tier long
+      ORCH_TEST_DATASTORE=etcd alone "faults on etcd" tests/e2e/faults --tier slow ;;
     # Without xdist, -s can show its figures.
-    soak) wrapper=tests/isolated.sh test_group soak tests/cluster/test_soak.py ;;
+    soak) wrapper=tests/isolated.sh test_group soak tests/e2e/cluster/nodes/test_soak.py --tier long ;;
     guest)
       # These boot their own kernel (User-Mode Linux, x86 only), and download packages.
-      [ "$(uname -m)" != x86_64 ] || group "guest kernel" tests/guest/build-kernel.sh
-      test_group guest tests/guest --tier long --numprocesses 1 ;;
+      [ "$(uname -m)" != x86_64 ] || group "guest kernel" tests/support/guest/build-kernel.sh
+      test_group guest tests/e2e/guest --tier long --numprocesses 1 ;;
   esac
 }
 
 # with_newer PROGRAM TEST...: runs CI's tests with Debian 13's version of a program. Tests start the first one on PATH.
 with_newer() {
   local directory
-  directory=$("tests/install-$1.sh")
+  directory=$("tests/scripts/install-$1.sh")
   if [ -n "$directory" ]; then
-    PATH=$directory:$PATH root_group "newer $1" "${@:2}" --tier default --tier promise
+    PATH=$directory:$PATH root_group "newer $1" "${@:2}"
   else
     group "newer $1" sh -c 'exit 77'
   fi
@@ -76,7 +82,7 @@ alone() { wrapper=tests/isolated.sh test_group "$@" --numprocesses 1; }
 
 # The tests cannot download these from their network namespaces.
 fetch_image_packages() {
-  group "image packages" tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images "$@"
+  group "image packages" tests/support/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images "$@"
 }
 
 fetch_alembic() { [ -d "$1" ] || python -m pip install --quiet --target "$1" alembic pg8000; }
@@ -92,9 +98,9 @@ pytest_arguments=(--hypothesis-profile thorough "${@:2}")
 [ "$(id -u)" = 0 ] || { echo 'long.sh: the tests need root: run this with sudo' >&2; exit 1; }
 
 deploy/prepare-host.sh --tests
-if [[ " ${parts[*]} " = *" gateway "* ]]; then clients=--long; else clients=--promise; fi
-tests/gateway/install-clients.sh "$clients"
-[ "$clients" != --long ] || tests/install-dockerd.sh >/dev/null # for its old buildx
+if [[ " ${parts[*]} " = *" gateway "* ]]; then clients=--long; else clients=--ci; fi
+tests/scripts/install-clients.sh "$clients"
+[ "$clients" != --long ] || tests/scripts/install-dockerd.sh >/dev/null # for its old buildx
 use_venv
 
 for part in "${parts[@]}"; do run_part "$part"; done

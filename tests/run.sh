@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Installs what is missing, and runs the static checks and the default tests. .ci/run and tests/long.sh run the others.
+# Installs what is missing, and runs the static checks, the unit tests, short simulations, and tests on real nodes and
+# clusters. .ci/run and tests/long.sh run the slower tests.
 #
-#   tests/run.sh                 under 10 minutes on two cores
-#   tests/run.sh --quick         static checks and the fast unit tests: no root needed, about a minute
+#   tests/run.sh                 about 7 minutes on two cores
+#   tests/run.sh --quick         only the static checks and what plain pytest runs; needs no root
 #   tests/run.sh [...] -- ARGS   passes ARGS to pytest (-k name, -x, --lf)
 #   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
@@ -28,53 +29,23 @@ if [ -z "$quick" ] && [ "$(id -u)" != 0 ]; then
   exec sudo env "PATH=$PATH" ${CI:+"CI=$CI"} bash tests/run.sh "${original_args[@]}"
 fi
 
-source tests/groups.sh
-pytest_arguments=(--tier default "$@")
-
-# Runs the checks in parallel, and reports them in order.
-static_checks() {
-  local names=() commands=() pids=() status=0 i
-  check() {
-    "${@:2}" >"$scratch/check-${#names[@]}" 2>&1 &
-    names+=("$1") commands+=("${*:2}") pids+=($!)
-  }
-  check "lint" ruff check --quiet .
-  check "format" ruff format --quiet --check .
-  check "types" mypy
-  check "imports" lint-imports
-  check "JavaScript" tests/lint-javascript.sh
-  check "generated code" python tools/generate.py --check
-  check "defaults page" python tools/defaults_page.py --check
-  [ -n "$quick" ] || check "style" python tools/check_style.py
-  [ -n "$quick" ] || check "tests and promises" python tests/check_collected.py "${unprivileged[@]}" "${simulated[@]}" "${privileged[@]}"
-  for i in "${!names[@]}"; do
-    if wait "${pids[i]}"; then
-      printf '%-22s %s\n' "${names[i]}" "$(grep -m 1 '^SKIPPED' "$scratch/check-$i" || echo ok)"
-    else
-      printf '%-22s FAILED: %s\n' "${names[i]}" "${commands[i]}"
-      cat "$scratch/check-$i"
-      status=1
-    fi
-  done
-  return "$status"
-}
+source tests/scripts/groups.sh
+pytest_arguments=("$@")
 
 if [ -n "$quick" ]; then
   deploy/prepare-host.sh --python-only
   use_venv
-  group "static checks" static_checks
-  test_group unit tests/unit -m "not slow" --numprocesses 2 --dist worksteal
+  group "static checks" tests/scripts/lint.sh
+  test_group unit
 else
   deploy/prepare-host.sh --tests
-  tests/gateway/install-clients.sh
+  tests/scripts/install-clients.sh
   use_venv
-  SECONDS=0
   # At the lowest priority a test may wait long for a core, hence the timeout.
-  in_background test_group simulation "${simulated[@]}" --timeout 3000 --numprocesses 2 --dist worksteal
-  group "static checks" static_checks
-  # Some of them wait for managers and etcd, so there are more processes than cores.
-  test_group unit "${unprivileged[@]}" --numprocesses 3 --dist worksteal
-  root_group "nodes and clusters" "${privileged[@]}"
+  in_background test_group simulation "${simulated[@]}" --tier default --timeout 3000 "${on_two_cores[@]}"
+  group "static checks" tests/scripts/lint.sh
+  test_group unit --tier fast --tier default
+  root_group "nodes and clusters" "${real[@]}" --tier default
   finish_background
 fi
 summarise

@@ -16,8 +16,8 @@ from matplotlib.figure import Figure
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.playground_setup import bench_playground
-from cluster.autoscale_run import CALM_S, TARGET, Run, record
-from cluster.route_lab import route_lab
+from support.cluster.autoscale_run import CALM_S, TARGET, Run, record
+from support.cluster.route_lab import route_lab
 
 
 def draw(run: Run, output: str) -> None:

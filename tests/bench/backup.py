@@ -16,7 +16,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from bench import comparison
 from bench.playground_setup import bench_playground, summary
 from bench.volume_transfer import STACK, fill, peak_memory, shell
-from cluster.playground_driver import ORCH, Playground
+from support.cluster.playground_driver import ORCH, Playground
 
 FILE_MIB = 4
 

@@ -32,8 +32,8 @@ import comparison
 import dockerd
 from playground_setup import bench_playground, summary
 
-from cluster.node_registry import registry_on_first_node
-from cluster.playground_driver import Playground
+from support.cluster.node_registry import registry_on_first_node
+from support.cluster.playground_driver import Playground
 
 GUESTBOOK = Path(__file__).resolve().parents[2] / "compose-examples" / "guestbook" / "app"
 GUESTBOOK_BASE = "debian-base:12"

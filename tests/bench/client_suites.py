@@ -1,8 +1,8 @@
 """Runs the integration tests of docker-py and aiodocker against dockerd and orch, and lists those that only orch fails.
 
     apt-get install iptables runc
-    tests/gateway/install-clients.sh --long
-    export PATH=$(tests/install-dockerd.sh):$PATH PYTHONPATH=tests
+    tests/scripts/install-clients.sh --long
+    export PATH=$(tests/scripts/install-dockerd.sh):$PATH PYTHONPATH=tests
     tests/isolated.sh .venv/bin/python tests/bench/client_suites.py DIR
 
 Both engines pull stand-ins for the public images from a mirror on loopback. The results stay in DIR, so that a run
@@ -26,12 +26,12 @@ from xml.etree import ElementTree as ET
 
 import dockerd
 
-from cluster.playground_driver import Playground, unique_subnet
-from gateway.clients import CACHE
-from journeys.stand_ins import base_layer, program_layer
-from process_state import in_network_namespace
-from unit.images.archives import config_of, directory_entry, entry, tar
-from unit.images.registries import Content, RealRegistry, image
+from support.cluster.playground_driver import Playground, unique_subnet
+from support.docker.clients import CACHE
+from support.docs.stand_ins import base_layer, program_layer
+from support.images.archives import config_of, directory_entry, entry, tar
+from support.images.registries import Content, RealRegistry, image
+from support.process_state import in_network_namespace
 
 #: docker-py's tests of services, secrets, configs and nodes.
 SWARM = ("api_service", "api_secret", "api_config", "models_nodes", "models_services")

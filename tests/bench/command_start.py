@@ -15,7 +15,7 @@ from pathlib import Path
 
 from bench import comparison
 from bench.playground_setup import SLEEPER, bench_playground, summary
-from gateway.clients import installed_client
+from support.docker.clients import installed_client
 
 ROUNDS = 10
 ORCH = Path(sys.executable).with_name("orch")

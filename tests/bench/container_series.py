@@ -29,7 +29,7 @@ from bench import dockerd
 from bench.container_start import Bench, _pss_kib, _without_cgroup2
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.protocol import ExitEvent
-from runtime.client import RuntimeClient
+from support.runtime.client import RuntimeClient
 
 CONTROLLERS = ("memory", "cpu", "pids", "freezer", "devices", "blkio")
 IDLE = 100

@@ -36,7 +36,7 @@ from orch_runtime.config.defaults import DEFAULT_SYSCTLS
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.plan import BindRootfs, LogOptions, OverlayRootfs, Plan
-from runtime.client import RuntimeClient
+from support.runtime.client import RuntimeClient
 
 PAYLOAD = r"""
 #include <stdio.h>

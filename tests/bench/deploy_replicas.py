@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison, dockerd
 from bench.playground_setup import SLEEPER, bench_playground, build_image, summary, three_managers
-from cluster.playground_driver import ORCH, Playground
+from support.cluster.playground_driver import ORCH, Playground
 
 #: Both clean up in the background after a removal, which must not count against the other.
 SETTLE_S = 3.0

@@ -17,9 +17,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from network.conftest import Lab
-from network.netlab import FRONT, service, task, until
-from process_state import in_network_namespace
+from support.network.lab import Lab
+from support.network.netlab import FRONT, service, task, until
+from support.process_state import in_network_namespace
 
 _QUESTION = bytes.fromhex("01000001000000000000") + b"\3web\0\0\1\0\1"
 _QUERIES = 20_000

@@ -18,8 +18,8 @@ from urllib.parse import quote
 
 from bench import dockerd
 from bench.playground_setup import bench_playground, summary
-from cluster.playground_driver import command_line, wait_for
-from gateway.clients import ApiClient, installed_client
+from support.cluster.playground_driver import command_line, wait_for
+from support.docker.clients import ApiClient, installed_client
 
 SERVICES = 100
 CLIENTS = 15

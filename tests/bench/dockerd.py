@@ -1,7 +1,7 @@
 """Runs a private Docker Swarm for comparison.
 
-Needs dockerd, containerd and runc (tests/install-dockerd.sh). The daemon gets temporary directories and its own mount
-and network namespaces, because Swarm creates bridges and firewall rules. It pulls no images.
+Needs dockerd, containerd and runc (tests/scripts/install-dockerd.sh). The daemon gets temporary directories and its own
+mount and network namespaces, because Swarm creates bridges and firewall rules. It pulls no images.
 """
 
 from __future__ import annotations

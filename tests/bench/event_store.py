@@ -19,7 +19,7 @@ from bench.manager_deploy import all_running
 from orch_manager.events.database import EventDatabase
 from orch_proto import control_pb2 as control
 from orch_proto.types_pb2 import OBJECT_KIND_TASK
-from simulation.wire_agent import ManagerProcess, WireAgent, web_stack
+from support.simulation.wire_agent import ManagerProcess, WireAgent, web_stack
 
 _RUN = "import runpy; runpy.run_module('orch_manager', run_name='__main__')"
 _DISABLE = "from orch_manager.events.recorder import EventRecorder as R; R._queue_entry = lambda *_: None; "

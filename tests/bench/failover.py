@@ -31,11 +31,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison, dockerd, nomad
 from bench.playground_setup import DATASTORES, summary, three_managers
-from cluster.consensus_faults import converged
-from cluster.playground_driver import Playground
 from orch_proto import control_pb2, control_pb2_grpc
 from orch_proto.specs_pb2 import SecretSpec
 from orch_support.cancellation import TaskGroup
+from support.cluster.consensus_faults import converged
+from support.cluster.playground_driver import Playground
 
 _TRY_EVERY_S = 0.02
 _TRY_LIMIT_S = 10.0

@@ -21,9 +21,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison, dockerd
 from bench.playground_setup import SLEEPER, bench_playground, summary
-from cluster.playground_driver import Playground, is_up, task_processes
 from orch_playground.processes import all_pids, identify
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
+from support.cluster.playground_driver import Playground, is_up, task_processes
 
 
 def heal_once(playground: Playground) -> float:

@@ -18,8 +18,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.idle import parts, sample
 from bench.playground_setup import bench_playground
-from cluster.playground_driver import Playground, command_line
 from orch_playground.cleanup import processes_in_cgroups
+from support.cluster.playground_driver import Playground, command_line
 
 STACK = """\
 services:

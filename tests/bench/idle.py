@@ -22,9 +22,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.playground_setup import DATASTORES, SLEEPER, build_image
-from cluster.playground_driver import MODULES, ORCH, Playground, command_line, unique_subnet
 from orch_playground.cleanup import processes_in_cgroups
 from orch_playground.processes import in_network_namespace
+from support.cluster.playground_driver import MODULES, ORCH, Playground, command_line, unique_subnet
 
 TASKS = 10
 #: Identifies a thread: its process, its name and its ID.

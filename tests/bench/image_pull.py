@@ -27,7 +27,7 @@ import dockerd
 from playground_setup import summary
 
 from orch_kernel import process
-from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
+from support.images.registries import DOCKER_REGISTRY, RealRegistry, image
 
 DIRECTORIES = ("/usr/bin", "/usr/lib/python3", "/usr/lib/x86_64-linux-gnu", "/usr/share")
 LAYER_BYTES = 60 * 1024 * 1024

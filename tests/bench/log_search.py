@@ -29,8 +29,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.idle import parts, sample
 from bench.playground_setup import bench_playground
-from cluster.playground_driver import Playground
 from orch_runtime.supervisor.log_writer import _encode, split_lines
+from support.cluster.playground_driver import Playground
 
 #: `checked` logs each health check that it answers.
 STACK = """\

@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Task
-from simulation.wire_agent import ManagerProcess, WireAgent, web_stack
+from support.simulation.wire_agent import ManagerProcess, WireAgent, web_stack
 
 FAILURES = 20
 

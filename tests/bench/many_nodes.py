@@ -48,15 +48,15 @@ import grpc.aio
 from bench.probed_manager import peak_mib
 from bench.protocol_cluster import ProtocolCluster
 from bench.protocol_node import FAILED, RUNNING
-from etcd_server import EtcdServer
 from orch_model.gateway_listeners import GatewayListener, send_listener
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as wire
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_rpc.wakeups import merge_wakeups
-from simulation.many_nodes import cpu_s as cpu_of
-from unit.managers.manager_cluster import ManagerCluster
+from support.etcd_server import EtcdServer
+from support.manager.manager_cluster import ManagerCluster
+from support.simulation.many_nodes import cpu_s as cpu_of
 
 PHASES = "attach,deploy,idle,fail,update,join,ps,docker,scrape,reconnect,restart,loss,remove"
 #: The figures of one phase, by name.

@@ -22,10 +22,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison, dockerd
 from bench.playground_setup import SLEEPER, bench_playground, build_image
-from cluster.playground_driver import MODULES, Playground, command_line
 from orch_agent.image_jobs.pool import IDLE_TIMEOUT_S
 from orch_playground.cleanup import processes_in_cgroups
 from orch_playground.processes import all_pids, in_network_namespace
+from support.cluster.playground_driver import MODULES, Playground, command_line
 
 SETTLE_S = 10.0
 SAMPLE_INTERVAL_S = 0.5

@@ -15,10 +15,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from network.client import NetworkClient
-from network.conftest import Lab
-from network.netlab import FRONT, service, task, tool, until
 from orch_network.protocol import Task
+from support.network.client import NetworkClient
+from support.network.lab import Lab
+from support.network.netlab import FRONT, service, task, tool, until
 
 
 def main() -> None:

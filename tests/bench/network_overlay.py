@@ -22,11 +22,11 @@ from msgspec.structs import replace
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from network.client import NetworkClient
-from network.conftest import Lab
-from network.netlab import FRONT, service, task, tool, until
 from orch_network.protocol import Remote
-from process_state import in_network_namespace
+from support.network.client import NetworkClient
+from support.network.lab import Lab
+from support.network.netlab import FRONT, service, task, tool, until
+from support.process_state import in_network_namespace
 
 _WIRE = ("10.200.0.1", "10.200.0.2")
 _TASKS = ("10.0.1.10", "10.0.1.20")

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from network.client import NetworkClient
-from network.conftest import Lab
 from orch_network.protocol import Endpoint, Network, Remote, Service
+from support.network.client import NetworkClient
+from support.network.lab import Lab
 
 _NETWORK = Network("net1", "front", "10.0.0.0/14", "10.0.0.1", mtu=1450, vni=4711, underlay=Lab.NODE_ADDRESS)
 _NODES = 100

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from bench import dockerd
-from cluster.playground_driver import wait_for
+from support.cluster.playground_driver import wait_for
 
 PROGRAM = Path("/var/cache/orch-tests/nomad/bin/nomad")
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "CHECKPOINT_DISABLE": "1"}

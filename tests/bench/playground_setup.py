@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from cluster.consensus_faults import converged
-from cluster.playground_driver import Playground, unique_subnet
-from cluster.shared_playgrounds import build_test_image
+from support.cluster.consensus_faults import converged
+from support.cluster.playground_driver import Playground, unique_subnet
+from support.cluster.shared_playgrounds import build_test_image
 
 DATASTORES = ("embedded", "etcd")
 #: Sleeps forever but exits promptly on SIGTERM, so the grace period does not affect the results.

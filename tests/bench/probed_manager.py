@@ -12,11 +12,11 @@ from pathlib import Path
 
 from bench import stall_probe
 from bench.stall_probe import PATIENCE, STALLS
-from free_ports import free_ports
 from orch_rpc.addresses import Address
 from orch_rpc.identity import Identity
-from simulation.many_nodes import cpu_s
-from unit.managers.manager_cluster import ManagerNode
+from support.free_ports import free_ports
+from support.manager.manager_cluster import ManagerNode
+from support.simulation.many_nodes import cpu_s
 
 
 def peak_mib(pid: int) -> int:

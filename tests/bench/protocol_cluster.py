@@ -28,7 +28,7 @@ from orch_rpc.certificates import Authority, Subject, new_key, new_request
 from orch_rpc.channels import unix_channel
 from orch_rpc.identity import Identity
 from orch_support.clock import now_unix_ms
-from unit.managers.manager_cluster import ManagerCluster
+from support.manager.manager_cluster import ManagerCluster
 
 CLUSTER_ID = "cluster"
 

@@ -32,14 +32,14 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import grpc.aio
 
 from bench import comparison
-from etcd_server import EtcdServer
 from orch_consensus.engine import Member
 from orch_consensus.membership import Membership
 from orch_etcd.directory import write_directory
 from orch_etcd.provisioning import create_state, new_access
 from orch_model.datastore import checked_spec
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
-from unit.trust.servers import TestCluster, store_with
+from support.etcd_server import EtcdServer
+from support.rpc.servers import TestCluster, store_with
 
 MEMBERS = (1, 2, 3)
 WRITERS = (1, 16, 256)

@@ -34,7 +34,7 @@ from orch_etcd.directory import is_initialised as is_on_etcd
 from orch_etcd.engine import EtcdEngine
 from orch_raft.limits import EngineOptions
 from orch_rpc.identity import IdentitySource, IdentityStore
-from unit.raft.tls_member import TlsMember
+from support.raft.tls_member import TlsMember
 
 VALUE_BYTES = 480
 TIMEOUT_S = 20.0

@@ -58,11 +58,11 @@ for name in "$@"; do
 done
 
 apt-get install -qq --no-install-recommends crun dnsmasq-base iperf3 iptables nghttp2-client podman runc skopeo >/dev/null
-tests/gateway/install-clients.sh --long
+tests/scripts/install-clients.sh --long
 if [ ! -e /var/cache/orch-tests/nomad ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix /var/cache/orch-tests/nomad --override-channels --channel conda-forge nomad
 fi
-PATH=$PWD/.venv/bin:$(tests/install-dockerd.sh):$PATH:/usr/sbin:/sbin
+PATH=$PWD/.venv/bin:$(tests/scripts/install-dockerd.sh):$PATH:/usr/sbin:/sbin
 export PYTHONPATH=tests
 commit=$(git rev-parse --short=8 HEAD)
 git diff --quiet HEAD -- . ':!tests/bench/results' ':!docs' || commit="$commit with changes"

@@ -34,13 +34,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.memory import pss_bytes
 from bench.playground_setup import bench_playground, summary
-from cluster.pebble import self_signed
-from cluster.playground_driver import wait_for
-from cluster.route_lab import Lab, placed_on, route_lab, service
-from cluster.web_clients import Site, posting
 from orch_agent.ingress.config import FORGEABLE_HEADERS, SUCCESSOR
 from orch_agent.ingress.launcher import RUNTIME_SOCKET, SUCCESSOR_SOCKET
 from orch_agent.ingress.runtime_api import RuntimeApi
+from support.cluster.pebble import self_signed
+from support.cluster.playground_driver import wait_for
+from support.cluster.route_lab import Lab, placed_on, route_lab, service
+from support.cluster.web_clients import Site, posting
 
 HOSTS = [f"d{number}.bench.test" for number in range(200)]
 REQUESTS = 20_000

@@ -26,10 +26,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from bench import comparison
 from bench.playground_setup import summary
 from bench.volume_transfer import shell, ssh_server
-from cluster.playground_driver import Playground, wait_for
-from cluster.standbys import snapshots_on, standby_of, standby_playground
 from orch_agent.volumes.btrfs import subvolumes
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
+from support.cluster.playground_driver import Playground, wait_for
+from support.cluster.standbys import snapshots_on, standby_of, standby_playground
 
 SOURCE, TARGET = 2, 3
 #: The size of pgbench's tables for each unit of its scale.

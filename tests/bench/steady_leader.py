@@ -25,11 +25,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import orch
 from bench.playground_setup import DATASTORES, three_managers
-from cluster.consensus_faults import converged
-from cluster.playground_driver import Playground
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
 from orch_proto.specs_pb2 import ConfigSpec
 from orch_proto.types_pb2 import OBJECT_KIND_CONFIG
+from support.cluster.consensus_faults import converged
+from support.cluster.playground_driver import Playground
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub

@@ -27,8 +27,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from bench import comparison, nomad
 from bench.memory import by_part, orch_mib, pid_namespace_mib
 from bench.playground_setup import bench_playground, build_image
-from cluster.playground_driver import Playground
 from orch_playground.processes import all_pids
+from support.cluster.playground_driver import Playground
 
 SCRIPT = 'trap "exit 0" TERM; /bin/sleep 987654 & wait'
 _SLEEPER = b"/bin/sleep\x00987654\x00"

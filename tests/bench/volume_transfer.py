@@ -22,9 +22,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison
 from bench.playground_setup import bench_playground, summary
-from cluster.playground_driver import ORCH, Playground, command_line, wait_for
-from gateway.clients import CACHE, SERVE, USERS
 from orch_playground.processes import ProcessId
+from support.cluster.playground_driver import ORCH, Playground, command_line, wait_for
+from support.docker.clients import CACHE, SERVE, USERS
 
 STACK = """\
 services:
@@ -40,7 +40,7 @@ volumes: {data: {}}
 @contextmanager
 def ssh_server(folder: Path) -> Iterator[str]:
     """Runs sshd, and yields the command that reaches it."""
-    assert (CACHE / "sshd").exists(), "run tests/gateway/install-clients.sh --long"
+    assert (CACHE / "sshd").exists(), "run tests/scripts/install-clients.sh --long"
     key = folder / "key"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     with socket.create_server(("127.0.0.1", 0)) as free:

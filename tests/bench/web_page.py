@@ -32,8 +32,8 @@ from orch_playground.page import page_command
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_support.cancellation import TaskGroup
-from simulation.many_nodes import MIB, STEP_MS, SimulatedCluster, cpu_s
-from web.browser import find_chromium
+from support.simulation.many_nodes import MIB, STEP_MS, SimulatedCluster, cpu_s
+from support.web.browser import find_chromium
 
 REPLICAS, SERVICES_PER_STACK = 20, 5
 CHROMIUM_OPTIONS = [

@@ -15,10 +15,10 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 import orch
-from cluster.playground_driver import Playground
 from compatibility.descriptors import RENAMED_FIELDS
 from orch_manager.store.schema import StoreObject
 from orch_model.compatibility import is_newer
+from support.cluster.playground_driver import Playground
 
 DIRECTORY = Path(__file__).parent
 #: Nodes store their addresses, so every recorded cluster has these.

@@ -23,9 +23,6 @@ from pathlib import Path
 from typing import Any
 
 import orch
-from cluster.playground_driver import Playground, wait_for
-from cluster.shared_playgrounds import running_playground
-from cluster.standbys import standby_of
 from compatibility import descriptors
 from compatibility.fixtures import DIRECTORY, PASSWORD, SUBNET, VARIABLES, by_kind, read_history, wiki_status
 from orch_agent.volumes.btrfs.pool import POOL, POOL_FILE
@@ -39,6 +36,9 @@ from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.version import VERSION
 from orch_rpc.backups import read_backup
 from orch_support.clock import now_unix_ms
+from support.cluster.playground_driver import Playground, wait_for
+from support.cluster.shared_playgrounds import running_playground
+from support.cluster.standbys import standby_of
 
 _BUSYBOX = ("--volume", "/bin/busybox:/busybox:ro", "--entrypoint", "/busybox")
 _LIMIT_S = 300

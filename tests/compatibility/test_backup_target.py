@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, unique_subnet
-from cluster.shared_playgrounds import running_playground
 from compatibility.fixtures import PASSWORD, RELEASES_SINCE_0_2, Release
+from support.cluster.playground_driver import Playground, unique_subnet
+from support.cluster.shared_playgrounds import running_playground
 
 #: The marker is on each release, because CI fails for a promise that is skipped for lack of fixtures.
-RELEASES = [pytest.param(release, marks=pytest.mark.promise) for release in RELEASES_SINCE_0_2]
+RELEASES = [pytest.param(release, marks=pytest.mark.slow) for release in RELEASES_SINCE_0_2]
 
 
 @pytest.mark.timeout(300)

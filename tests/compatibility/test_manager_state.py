@@ -27,7 +27,6 @@ from compatibility.fixtures import (
     losses,
     read_history,
 )
-from etcd_server import EtcdServer
 from orch_cli.hosts.steps import wait_until_converted
 from orch_consensus.engine import Observer
 from orch_consensus.errors import ApplyFailed
@@ -51,8 +50,12 @@ from orch_rpc.backups import read_backup
 from orch_rpc.certificates import is_issued_by
 from orch_rpc.channels import is_listening
 from orch_rpc.identity import IdentityStore
+from support.etcd_server import EtcdServer
 
-pytestmark = pytest.mark.parametrize("release", RELEASES, ids=str)
+pytestmark = [
+    pytest.mark.parametrize("release", RELEASES, ids=str),
+    pytest.mark.guarantee("upgrades keep containers running"),
+]
 
 
 class RecordedClock(SystemClock):

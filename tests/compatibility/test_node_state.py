@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 
-from cluster.playground_driver import Playground, wait_for
-from cluster.shared_playgrounds import running_playground
 from compatibility.fixtures import (
     PASSWORD,
     RELEASES,
@@ -37,8 +35,13 @@ from orch_proto.node_pb2 import UsageCall
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_rpc.identity import IdentityStore
 from orch_runtime.supervisor.container import load_container
+from support.cluster.playground_driver import Playground, wait_for
+from support.cluster.shared_playgrounds import running_playground
 
-pytestmark = pytest.mark.parametrize("release", RELEASES, ids=str)
+pytestmark = [
+    pytest.mark.parametrize("release", RELEASES, ids=str),
+    pytest.mark.guarantee("upgrades keep containers running"),
+]
 
 
 @pytest.fixture
@@ -132,7 +135,7 @@ def test_history_of_requests(release: Release, worker: Path) -> None:
     assert any(history.answer(call(service_id=each)).series for each in release.expected["objects"]["Service"])
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
+@pytest.mark.needs("root")
 def test_exported_volume(release: Release, tmp_path: Path) -> None:
     """An exported volume can be imported."""
     with (release.directory / "volume.tar").open("rb") as archive:
@@ -146,7 +149,7 @@ def test_context(release: Release) -> None:
     assert (context.name, context.endpoints) == ("ci", ("172.31.249.11:2377",))
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 def test_cluster_starts(release: Release, tmp_path: Path) -> None:
     """Both nodes start on the recorded directories, as after a power loss, and run the stack with its data.
 

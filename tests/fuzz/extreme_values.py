@@ -10,7 +10,7 @@ from typing import Any
 from orch_model.bounds.check import rule_of
 from orch_model.bounds.kinds import Choice, Data, Many, Name, Number, Text
 from orch_proto import defaults
-from request_fields import is_map, value_field
+from support.request_fields import is_map, value_field
 
 #: Changes one field of the message that it is given.
 Change = Callable[[Any], None]

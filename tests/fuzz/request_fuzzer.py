@@ -20,11 +20,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from fuzz import request_seeds
 from fuzz.extreme_values import Change, changes
 from fuzz.large_stacks import LARGE_STACKS
-from fuzz.request_world import ROLES, World
-from fuzz.stall_meter import MeteredLoop, not_counted
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
@@ -33,8 +30,11 @@ from orch_rpc.errors import InvalidArgument
 from orch_rpc.method_access import METHODS
 from orch_support import loggers
 from orch_support.memory import limit_collections
-from request_fields import FieldPath, field_paths, holder_of, request_types
-from simulation.memory_engine import SharedLog
+from support.fuzz import request_seeds
+from support.fuzz.request_world import ROLES, World
+from support.fuzz.stall_meter import MeteredLoop, not_counted
+from support.request_fields import FieldPath, field_paths, holder_of, request_types
+from support.simulation.memory_engine import SharedLog
 
 #: A stall must repeat. On a busy machine, even CPU time varies.
 _STALL_ATTEMPTS = 3

@@ -10,7 +10,7 @@ import pytest
 
 from fuzz.mutator import encode, mutate
 from fuzz.targets import TARGETS
-from process_state import in_child
+from support.process_state import in_child
 
 CPU_LIMIT_S = 3
 LONG_FACTOR = 20
@@ -52,7 +52,7 @@ def fuzz(names: list[str], seed: str, factor: int) -> None:
     assert not crashes, "\n".join([f"ORCH_FUZZ_SEED={seed}", *crashes.values()])
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 def test_parsers_survive_fixed_mutations() -> None:
     """Parsers survive a fixed set of mutated inputs. They share a child, whose start takes longer than most of them."""
     fuzz(list(TARGETS), "0", 1)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+
+from support.paths import TESTS
 
 _PARTS = 32
 #: The cases with 10,000 replicas or completions, those with 8,192 ports, and the stacks of `large_stacks`.
@@ -16,11 +17,12 @@ _LARGEST = r"(replicas|total_completions) = 10000$|endpoint\.ports = most|Stack 
 def fuzz(*arguments: str) -> None:
     """Runs the fuzzer in a child, where no other test's threads or garbage add to its CPU time."""
     command = [sys.executable, "-m", "fuzz.request_fuzzer", *arguments]
-    done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, check=False)
     assert not done.returncode, done.stdout[-5000:] + done.stderr[-2000:]
     assert "'OK'" in done.stdout, "no request was accepted, so the seeds are out of date"
 
 
+@pytest.mark.guarantee("nothing stalls the leader")
 def test_a_sample_of_extreme_requests() -> None:
     """One in 600 cases, without those that are large."""
     fuzz("--parts", "600", "--only", "^(?!.*(most|many|replicas|chain))")

@@ -74,7 +74,7 @@ class BackupApi:
     ) -> None:
         self._store = store
         self._steps = steps
-        self._operations = operations
+        self.operations = operations
         self._runner = runner
         self._slots = FairSlots(defaults.BACKUP_COMMANDS)
         self.target = TargetChanges(store, steps, clock)
@@ -131,20 +131,20 @@ class BackupApi:
         for volume in volumes:
             if volume not in tried:
                 with outputs.noting_errors():
-                    group = await self._operations.find_group(volume)
+                    group = await self.operations.find_group(volume)
                     tried.update(group.generations)
-                    await self._operations.save_group(group, outputs.report)
+                    await self.operations.save_group(group, outputs.report)
         if not tried and (volumes or outputs.team):
             return
         # A team learns nothing about the state and the images, which belong to everybody.
         audience = _Outputs("") if outputs.team else outputs
         with audience.noting_errors():
-            await self._operations.save_state(audience.report)
+            await self.operations.save_state(audience.report)
 
     async def _check(self, repositories: Sequence[str], outputs: _Outputs) -> None:
         for repository in repositories:
             with outputs.noting_errors():
-                await self._operations.check(repository, outputs.report)
+                await self.operations.check(repository, outputs.report)
 
     async def _follow(self, what: str, work: Callable[[_Outputs], Awaitable[None]]) -> AsyncGenerator[RelayOutput]:
         """Starts work that goes on without the client, and yields what it reports."""

@@ -65,6 +65,9 @@ _Target = backups_pb2.BackupTargetResponse
 class ControlService(ControlServicer):
     """The servicer that routes each control request to its handler.
 
+    The handlers that take plain requests, such as `stacks` and `objects`, are public, so that a simulation can call
+    them without gRPC.
+
     Args:
         store: the cluster state.
         lister: lists objects.
@@ -108,22 +111,22 @@ class ControlService(ControlServicer):
     ) -> None:
         self._store = store
         self._lister = lister
-        self._stacks = stacks
-        self._objects = objects
+        self.stacks = stacks
+        self.objects = objects
         self._streams = streams
         self._calls = calls
-        self._volumes = volumes
+        self.volumes = volumes
         self._stack_volumes = StackVolumeApi(store, calls, volumes)
-        self._transfers = transfers
-        self._cluster = cluster
+        self.transfers = transfers
+        self.cluster = cluster
         self._audit = audit
         self._migration = migration
-        self._events = events
-        self._destinations = destinations
+        self.events = events
+        self.destinations = destinations
         self._traffic = traffic
         self._issuer = issuer
         self._autolock = autolock
-        self._backups = backups
+        self.backups = backups
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -137,7 +140,7 @@ class ControlService(ControlServicer):
         """Deploys a stack."""
         del context
         request.author = current_author()  # regardless of the name in the request
-        response = await self._stacks.apply(request)
+        response = await self.stacks.apply(request)
         if response.stack_id:
             await self._issuer.retry(self._store.find(Service, stack_id=response.stack_id))
         return response
@@ -146,7 +149,7 @@ class ControlService(ControlServicer):
         """Returns what a deploy would change."""
         del context
         may_deploy = bool(category_of(current_call().caller) & Callers.DEPLOYERS)
-        return await self._stacks.plan(request, read_only=not may_deploy)
+        return await self.stacks.plan(request, read_only=not may_deploy)
 
     async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
         """Compares versions of a stack."""
@@ -156,12 +159,12 @@ class ControlService(ControlServicer):
     async def HoldStack(self, request: control.HoldStackRequest, context: _Context) -> control.HoldStackResponse:
         """Stops or starts services of a stack."""
         del context
-        return await self._stacks.hold(request)
+        return await self.stacks.hold(request)
 
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
         """Starts removing a stack."""
         del context
-        return await self._stacks.remove(request)
+        return await self.stacks.remove(request)
 
     async def ListStackVolumes(
         self, request: control.ListStackVolumesRequest, context: _Context
@@ -199,13 +202,13 @@ class ControlService(ControlServicer):
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Creates one object."""
         del context
-        created, warnings = await self._objects.create(request)
+        created, warnings = await self.objects.create(request)
         return control.CreateResponse(object=redacted(created), warnings=warnings)
 
     async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
         """Updates one object."""
         del context
-        updated, warnings = await self._objects.update(request)
+        updated, warnings = await self.objects.update(request)
         if isinstance(updated, Service) and await self._issuer.retry([updated]):
             updated = self._store.get(Service, updated.id) or updated
         return control.UpdateResponse(object=redacted(updated), warnings=warnings)
@@ -216,9 +219,9 @@ class ControlService(ControlServicer):
         # The last run knows the node with the anonymous volumes, and it is deleted with its container.
         container = resolve(self._store, Service, request.reference) if request.volumes else Service()
         run = last_placed(self._store.find(Task, service_id=container.id)) if is_standalone(container) else None
-        object_id, name, warnings = await self._objects.remove(request)
+        object_id, name, warnings = await self.objects.remove(request)
         if run is not None and object_id == container.id:
-            warnings += await self._volumes.remove_anonymous(run)
+            warnings += await self.volumes.remove_anonymous(run)
         return control.RemoveResponse(id=object_id, name=name, warnings=warnings)
 
     async def ScaleServices(
@@ -226,33 +229,33 @@ class ControlService(ControlServicer):
     ) -> control.ScaleServicesResponse:
         """Sets replica counts."""
         del context
-        scaled, warnings = await self._objects.scale(request)
+        scaled, warnings = await self.objects.scale(request)
         return control.ScaleServicesResponse(services=[redacted(item).service for item in scaled], warnings=warnings)
 
     async def PlanScale(self, request: control.ScaleServicesRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what scaling would change."""
         await self._barrier(stale=is_stale(context))
-        return await self._objects.plan_scale(request)
+        return await self.objects.plan_scale(request)
 
     async def PlanUpdate(self, request: control.UpdateRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what an update would change."""
         await self._barrier(stale=is_stale(context))
-        return await self._objects.plan_update(request)
+        return await self.objects.plan_update(request)
 
     async def PlanHold(self, request: control.HoldStackRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what stopping or starting a stack would change."""
         await self._barrier(stale=is_stale(context))
-        return await self._stacks.plan_hold(request)
+        return await self.stacks.plan_hold(request)
 
     async def PlanNodeRemoval(self, request: control.RemoveRequest, context: _Context) -> control.NodeRemovalPlan:
         """Returns what removing a node would lose."""
         await self._barrier(stale=is_stale(context))
-        return self._objects.plan_node_removal(request)
+        return self.objects.plan_node_removal(request)
 
     async def PlanRestore(self, request: control.TransferVolumeRequest, context: _Context) -> control.RestorePlan:
         """Returns what restoring a volume would do."""
         del context
-        return await self._transfers.plan_restore(request.start)
+        return await self.transfers.plan_restore(request.start)
 
     async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
         """Evens out replicas."""
@@ -268,7 +271,7 @@ class ControlService(ControlServicer):
     async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
         """Streams human-readable events."""
         await self._barrier(stale=is_stale(context) or bool(request.until_position))
-        async for event in self._events.events(request):
+        async for event in self.events.events(request):
             if not request.until_position:
                 event.ClearField("swarm_events")
             yield event
@@ -278,14 +281,14 @@ class ControlService(ControlServicer):
     ) -> AsyncIterator[control.ObjectEvent]:
         """Streams recent and new events in Docker's format."""
         del context
-        async for event in self._events.object_events(request):
+        async for event in self.events.object_events(request):
             yield event
 
     # ---- cluster -------------------------------------------------------------------------------------
 
     async def ClusterInfo(self, request: control.ClusterInfoRequest, context: _Context) -> control.ClusterInfoResponse:
         """Returns the status of the cluster."""
-        return await self._cluster.info(stale=is_stale(context), all_managers=request.all_managers)
+        return await self.cluster.info(stale=is_stale(context), all_managers=request.all_managers)
 
     async def AuditLog(self, request: control.AuditLogRequest, context: _Context) -> control.AuditLogResponse:
         """Returns a page of audit records."""
@@ -307,7 +310,7 @@ class ControlService(ControlServicer):
         """Streams a consistent snapshot of the state."""
         del request
         await self._barrier(stale=is_stale(context))
-        async for part in self._cluster.backup():
+        async for part in self.cluster.backup():
             yield part
 
     async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
@@ -411,30 +414,30 @@ class ControlService(ControlServicer):
     async def AddDestination(self, request: control.AddDestinationRequest, context: _Context) -> _Destinations:
         """Adds a destination."""
         del context
-        return _Destinations(destinations=[await self._destinations.add(request)])
+        return _Destinations(destinations=[await self.destinations.add(request)])
 
     async def ListDestinations(self, request: control.ListDestinationsRequest, context: _Context) -> _Destinations:
         """Lists the destinations."""
         del request
         await self._barrier(stale=is_stale(context))
-        return _Destinations(destinations=self._destinations.described())
+        return _Destinations(destinations=self.destinations.described())
 
     async def RemoveDestination(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
         """Removes a destination."""
         del context
-        return _Destinations(destinations=[await self._destinations.remove(request.name)])
+        return _Destinations(destinations=[await self.destinations.remove(request.name)])
 
     async def TestDestinations(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
         """Sends a test message."""
         await self._barrier(stale=is_stale(context))
-        return _Destinations(destinations=await self._destinations.test(request.name))
+        return _Destinations(destinations=await self.destinations.test(request.name))
 
     # ---- backups -------------------------------------------------------------------------------------
 
     async def SetBackupTarget(self, request: backups_pb2.SetBackupTargetRequest, context: _Context) -> _Target:
         """Sets or removes the target."""
         del context
-        return await self._backups.target.set(request)
+        return await self.backups.target.set(request)
 
     async def GetBackupTarget(self, request: backups_pb2.GetBackupTargetRequest, context: _Context) -> _Target:
         """Returns the target. With a stale read, the last manager that runs can still tell the key."""
@@ -447,18 +450,18 @@ class ControlService(ControlServicer):
     ) -> backups_pb2.ListBackupsResponse:
         """Lists the records, or one repository's backups."""
         del context
-        return await self._backups.list_backups(request.repository)
+        return await self.backups.list_backups(request.repository)
 
     async def RunBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
         """Backs up now."""
         del context
-        async for output in self._backups.run(request):
+        async for output in self.backups.run(request):
             yield output
 
     async def CheckBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
         """Verifies repositories."""
         del context
-        async for output in self._backups.check(request):
+        async for output in self.backups.check(request):
             yield output
 
     async def ResumeBackups(
@@ -466,7 +469,7 @@ class ControlService(ControlServicer):
     ) -> backups_pb2.ResumeBackupsResponse:
         """Ends the pause after a restore."""
         del context
-        return backups_pb2.ResumeBackupsResponse(was_paused=await self._backups.target.resume(force=request.force))
+        return backups_pb2.ResumeBackupsResponse(was_paused=await self.backups.target.resume(force=request.force))
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
@@ -488,7 +491,7 @@ class ControlService(ControlServicer):
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a short request to one node or to all ready nodes."""
         del context
-        return await call_nodes(self._store, self._calls, self._volumes, request)
+        return await call_nodes(self._store, self._calls, self.volumes, request)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
         """Streams log lines."""
@@ -511,7 +514,7 @@ class ControlService(ControlServicer):
     async def TransferVolume(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
         """Exports, imports, moves or restores a volume."""
         del request_iterator
-        async with aclosing(self._transfers.serve(context)) as outputs:
+        async with aclosing(self.transfers.serve(context)) as outputs:
             async for output in outputs:
                 yield output
 

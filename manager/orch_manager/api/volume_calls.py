@@ -71,7 +71,7 @@ class VolumeCalls:
     def __init__(self, store: Store, calls: NodeCallClient, inventory: VolumeInventory, ids: IdSource) -> None:
         self._store = store
         self._calls = calls
-        self._inventory = inventory
+        self.inventory = inventory
         self._ids = ids
 
     async def send(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
@@ -184,18 +184,18 @@ class VolumeCalls:
                 pruned = [response for response in responses if response.result.HasField("volume_prune")]
                 await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
                 # An interrupted prune may have deleted volumes without recording it.
-                check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
+                check = partial(self.inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
 
     def _give_up_snapshots(self, name: str) -> None:
         """Has the standby deleted, if a removal has left nothing else of a volume."""
-        snapshots = self._inventory.snapshots
+        snapshots = self.inventory.snapshots
         if not copies_of(self._store, name):
             snapshots.give_up(name, snapshots.holders(name))
 
     def _accept_leftover(self, name: str, responses: list[NodeResponse]) -> None:
         """Removes the snapshots of a volume that no longer exists, from a node that was down when it was removed."""
-        snapshots = self._inventory.snapshots
+        snapshots = self.inventory.snapshots
         for response in responses:
             is_leftover = response.node_id in snapshots.holders(name) and not copies_of(self._store, name)
             if response.result.error.code == "NOT_FOUND" and is_leftover:

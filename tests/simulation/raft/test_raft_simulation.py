@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from simulation.raft.cluster import SimulatedManagers, run_seed
-from simulation.raft.faults import FaultMix
-from simulation.raft.member import Member
+from support.simulation.raft.cluster import SimulatedManagers, run_seed
+from support.simulation.raft.faults import FaultMix
+from support.simulation.raft.member import Member
 
 _SEEDS_PER_TEST = 20
 _TESTS = 20
@@ -69,7 +69,7 @@ def _settled(seed: int, voters: int) -> tuple[SimulatedManagers, Member]:
     return world, leader
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [3, 4, 5, 7])
 def test_exit_of_the_leader_is_followed_by_an_early_election(voters: int) -> None:
     """Nearly always, a successor is elected in the next term, before any election timeout could have expired."""
@@ -83,7 +83,7 @@ def test_exit_of_the_leader_is_followed_by_an_early_election(voters: int) -> Non
     assert early >= 38
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [2, 3, 4, 5])
 def test_false_reports_to_a_minority_never_change_the_term(voters: int) -> None:
     """Followers that are too few for a quorum cannot depose the leader, however often they suspect it."""

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases import operations as ops
-from simulation.releases.stacks import File, Shape
-from simulation.releases.world import World
-from simulation.virtual_time import run
+from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.releases import operations as ops
+from support.simulation.releases.stacks import File, Shape
+from support.simulation.releases.world import World
+from support.simulation.virtual_time import run
 
 DATABASE = Shape(replicas=1, order="stop-first", volume=True, route=True)
-pytestmark = pytest.mark.promise
+pytestmark = pytest.mark.slow
 
 
 async def served(world: World) -> list[tuple[str, int]]:

@@ -14,11 +14,11 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from simulation.cluster import service, stack
-from simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, request, roll_back
-from simulation.virtual_time import run
+from support.simulation.cluster import service, stack
+from support.simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, request, roll_back
+from support.simulation.virtual_time import run
 
-pytestmark = pytest.mark.promise
+pytestmark = pytest.mark.slow
 AFTER_GATE = 'depends_on {service: "shop_gate" required: true}'
 DEVICE = 'task {container {devices {host_path: "/dev/fuse" container_path: "/dev/fuse"}}}'
 HOST_NETWORK = 'task {container {namespaces {network: "host"}}}'
@@ -75,7 +75,7 @@ def test_a_pruned_service_stops_first_only_for_what_cannot_be_shared(old: str, n
         if old == HOST_NETWORK:
             del blue.task.networks[:], green.task.networks[:]
         async with deployed(stack(blue)) as cluster:
-            response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=stack(green), prune=True))
+            response = await cluster.manager.control.stacks.apply(ApplyStackRequest(spec=stack(green), prune=True))
             await asyncio.sleep(15)
             assert any((reason or "retiring") in change.remark for change in response.changes)
             assert running(cluster, "blue") == ([] if reason else [[]])

@@ -16,11 +16,11 @@ from orch_agent.ingress.desired import speaks_h2c
 from orch_agent.network.desired_state import LocalNode, published_ports
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto.objects_pb2 import Service, Task
-from simulation.releases.stacks import HOST, Shape
-from simulation.releases.world import World
-from simulation.virtual_time import run
+from support.simulation.releases.stacks import HOST, Shape
+from support.simulation.releases.world import World
+from support.simulation.virtual_time import run
 
-pytestmark = pytest.mark.promise
+pytestmark = pytest.mark.slow
 
 
 def site(

@@ -17,15 +17,14 @@ from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
-from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases import operations as ops
-from simulation.releases.nodes import ProgramNode
-from simulation.releases.player import play
-from simulation.releases.stacks import Shape
-from simulation.releases.world import World
-from simulation.virtual_time import run
+from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.releases import operations as ops
+from support.simulation.releases.nodes import ProgramNode
+from support.simulation.releases.player import play
+from support.simulation.releases.stacks import Shape
+from support.simulation.releases.world import World
+from support.simulation.virtual_time import run
 
-pytestmark = pytest.mark.slow
 DATA, LOGS = "shop_data", "shop_logs"
 SINGLE = Shape(replicas=1, order="stop-first", volume=True, standby=True)
 #: Its two volumes are a group.
@@ -151,7 +150,8 @@ async def test_a_failover_is_a_move_if_the_node_answers(world: World) -> None:
     assert not old.disk
 
 
-@pytest.mark.promise
+@pytest.mark.guarantee("a volume can have a standby")
+@pytest.mark.slow
 @in_world
 async def test_nothing_deletes_a_diverged_copy(world: World) -> None:
     """Nothing fails back either. A failover onto its node keeps it under another name."""
@@ -197,7 +197,7 @@ async def describe(world: World, node: ProgramNode, *, is_stopping: bool) -> Non
 async def test_a_shutdown_loses_nothing_until_the_node_returns(world: World) -> None:
     """Only a node that has announced it gets a last snapshot."""
     old, new = nodes(world)
-    hand_over = world.manager.control._transfers.hand_over
+    hand_over = world.manager.control.transfers.hand_over
     with pytest.raises(FailedPrecondition):
         await hand_over(old.node_id)
     for returns in (True, False):
@@ -311,7 +311,7 @@ async def test_an_outdated_record_gives_way_to_the_snapshot_that_is_there(world:
     assert serves(new)
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @pytest.mark.parametrize("meanwhile", [None, ops.ChangeLeader(), ops.FailOver(), ops.Deploy(hurry=True)], ids=str)
 def test_a_partition_ends_with_one_side_serving(meanwhile: ops.Operation | None) -> None:
     """The pod fails over once its lease has ended, and the rows of the old side stay in diverged copies."""

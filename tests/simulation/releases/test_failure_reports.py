@@ -12,13 +12,13 @@ from orch._convergence.wait import last_progress
 from orch_cli.output.publishing import publishing_lines
 from orch_cli.output.tasks import task_rows
 from orch_proto.objects_pb2 import Service, Task
-from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.operations import TIMEOUT_S, Deploy
-from simulation.releases.player import play
-from simulation.releases.pod_rig import Pods, simulated, web
-from simulation.releases.stacks import HOST, Shape
+from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.releases.operations import TIMEOUT_S, Deploy
+from support.simulation.releases.player import play
+from support.simulation.releases.pod_rig import Pods, simulated, web
+from support.simulation.releases.stacks import HOST, Shape
 
-pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]
 
 
 @simulated

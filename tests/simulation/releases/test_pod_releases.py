@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from simulation.client_rig import virtual_clocks  # noqa: F401
-from simulation.releases.pod_rig import CANARY, CHECKED, Pods, entry, side, simulated, web
+from support.simulation.client_rig import virtual_clocks  # noqa: F401
+from support.simulation.releases.pod_rig import CANARY, CHECKED, Pods, entry, side, simulated, web
 
-pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]
 
 
 @simulated

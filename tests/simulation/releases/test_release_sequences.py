@@ -9,15 +9,13 @@ import pytest
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.machine import Releases
-from simulation.releases.player import play
-from simulation.releases.scripts import SCRIPTS
-
-pytestmark = pytest.mark.slow
+from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.releases.machine import Releases
+from support.simulation.releases.player import play
+from support.simulation.releases.scripts import SCRIPTS
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(SCRIPTS))
 def test_a_fixed_fault_stays_fixed(name: str) -> None:
     """Every invariant holds throughout the script."""
@@ -29,7 +27,7 @@ def test_a_fixed_fault_stays_fixed(name: str) -> None:
     [
         (0, 15),
         # After ten sequences, Hypothesis mostly varies the last one. A new seed finds more.
-        *(pytest.param(number, 10, marks=pytest.mark.promise) for number in range(1, 21)),
+        *(pytest.param(number, 10, marks=pytest.mark.slow) for number in range(1, 21)),
         *(pytest.param(number, 10, marks=pytest.mark.long) for number in range(21, 521)),
     ],
 )

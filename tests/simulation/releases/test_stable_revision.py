@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.operations import (
+from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.releases.operations import (
     Deploy,
     Drain,
     FollowAdvice,
@@ -16,11 +16,11 @@ from simulation.releases.operations import (
     Scale,
     Wait,
 )
-from simulation.releases.oracle import Story
-from simulation.releases.player import play
-from simulation.releases.stacks import Program, Shape
+from support.simulation.releases.oracle import Story
+from support.simulation.releases.player import play
+from support.simulation.releases.stacks import Program, Shape
 
-pytestmark = pytest.mark.promise
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the stable revision keeps serving")]
 
 DATABASE = Shape(replicas=1, order="stop-first", volume=True, migration="job")
 

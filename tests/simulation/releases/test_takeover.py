@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RestoreNodes
-from simulation.releases.player import play
-from simulation.releases.pod_rig import Entry, Pods, entry, side, simulated, web
-from simulation.releases.stacks import Shape
+from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RestoreNodes
+from support.simulation.releases.player import play
+from support.simulation.releases.pod_rig import Entry, Pods, entry, side, simulated, web
+from support.simulation.releases.stacks import Shape
 
-pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]
 
 
 def unchecked(release: int, program: str = "good", *, replicas: int = 1) -> Entry:

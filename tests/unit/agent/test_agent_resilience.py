@@ -21,10 +21,10 @@ from orch_images.store import ImageStore
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
 from orch_rpc.identity import IdentityStore
-from polling import until
-from timers import Timers
-from unit.agent.samples import make_image
-from unit.trust.servers import TestCluster
+from support.agent.samples import make_image
+from support.polling import until
+from support.rpc.servers import TestCluster
+from support.timers import Timers
 
 _PROBE_WITH_MANY_DESCRIPTORS = """
 import os, resource

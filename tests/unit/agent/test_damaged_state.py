@@ -1,7 +1,6 @@
 """An empty, truncated or garbage state file affects only its own object."""
 
 import io
-import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,10 +20,9 @@ from orch_proto.types_pb2 import TASK_STATE_RUNNING, TaskStatus
 from orch_rpc.errors import FailedPrecondition
 from orch_runtime.supervisor.container import load_container
 from orch_runtime.supervisor.exits import ExitJournal
-from unit.images.archives import entry, tar
+from support.images.archives import entry, tar
 
 Damage = Callable[[Path], object]
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
 CONTENTS = {"empty": b"", "truncated": None, "zeros": bytes(70_000), "garbage": b"\xff\xfe\x80\n\x01", "list": b"[1]"}
 
 
@@ -51,7 +49,7 @@ def _import(store: ImageStore, name: str) -> str:
     return store.import_rootfs(io.BytesIO(tar(entry(name, b"x"))), name).id
 
 
-@needs_root
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("pattern", ["blobs/sha256/*", "layers/*/layer.json"])
 def test_image(tmp_path: Path, damage: Damage, pattern: str) -> None:
     """A damaged image counts as missing, leaves the others usable, and is repaired when it arrives again."""
@@ -67,7 +65,7 @@ def test_image(tmp_path: Path, damage: Damage, pattern: str) -> None:
     assert store.lower_dirs(store.register(config))
 
 
-@needs_root
+@pytest.mark.needs("root")
 def test_image_table(tmp_path: Path, damage: Damage) -> None:
     """A damaged image table loses nothing. If its backup is damaged too, only the names are lost."""
     image_id = _import(ImageStore(tmp_path, durable=False), "a")

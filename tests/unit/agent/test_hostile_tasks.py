@@ -29,7 +29,7 @@ from orch_proto.dispatcher_pb2 import AgentMessage
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Config, Task
 from orch_proto.specs_pb2 import ConfigSpec
-from unit.agent.samples import line, options, read_records
+from support.agent.samples import line, options, read_records
 
 
 def test_populating_a_volume_follows_no_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
 from orch_network import protocol
 from orch_proto.objects_pb2 import Network
-from unit.agent.samples import LOCAL_NODE
+from support.agent.samples import LOCAL_NODE
 
 Answer = Callable[[dict[str, object]], dict[str, object] | None]
 

@@ -58,6 +58,7 @@ def test_layers_of_images_do_not_count(store: ImageStore) -> None:
     assert store.layers.chain_ids(9) == [chain_id]
 
 
+@pytest.mark.needs("root")
 def test_clear_removes_all_unused_entries(store: ImageStore) -> None:
     """Steps, cache mounts and contexts are removed unless a build is using them."""
     cache_step(store, 1, 10)

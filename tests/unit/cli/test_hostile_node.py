@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from building import build_over
 from orch import Unavailable
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
@@ -19,8 +18,9 @@ from orch_model.builds import session
 from orch_model.builds.spec import Build
 from orch_proto import control_pb2
 from orch_proto.node_pb2 import RelayOutput
-from unit.cli.fake_control import FakeControl
-from unit.cli.running import run
+from support.building import build_over
+from support.cli.fake_control import FakeControl
+from support.cli.running import run
 
 Entry = tuple[str, bytes, str]
 ROOT = ("x", DIRTYPE, "")

@@ -17,10 +17,8 @@ from orch_proto.node_pb2 import LogLine, LogsOptions
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OutcomeUnknown
-from unit.cli.fake_control import FakeControl, serving
-from unit.cli.running import all_run, run
-
-pytestmark = pytest.mark.slow
+from support.cli.fake_control import FakeControl, serving
+from support.cli.running import all_run, run
 
 
 class FreezingControl(FakeControl):

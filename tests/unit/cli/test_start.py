@@ -47,7 +47,7 @@ def test_the_client_loads_no_cryptography() -> None:
     subprocess.run([sys.executable, "-c", "import sys, orch; assert 'cryptography' not in sys.modules"], check=True)
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["service ls", "stack ls", "stack rm shop"])
 def test_short_commands_run_without_the_loader_and_the_playground(line: str) -> None:
     """Commands that read no stack file import neither the Compose loader nor the playground."""
@@ -56,7 +56,7 @@ def test_short_commands_run_without_the_loader_and_the_playground(line: str) -> 
     assert not modules & LOADER_AND_PLAYGROUND
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 def test_few_commands_import_the_loader_or_the_playground() -> None:
     """Only the modules of the commands that use them do so."""
     names = {command.handler.partition(":")[0] for group in GROUPS.values() for command in group.commands.values()}

@@ -13,7 +13,7 @@ from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.wait import is_stuck
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import FailureReason, HealthState, RestartCondition, TaskState, UpdateState
-from unit.cli.fake_control import exit_status
+from support.cli.fake_control import exit_status
 
 PENDING, STARTING, RUNNING = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING
 SHUTDOWN, FAILED = TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_FAILED

@@ -16,7 +16,7 @@ import pytest
 import orch
 from orch_model.builds.session import SOCKET_NAME
 from orch_proto.node_pb2 import RelayOutput
-from unit.cli.fake_control import FakeControl, serving
+from support.cli.fake_control import FakeControl, serving
 
 
 class Node(FakeControl):
@@ -101,6 +101,7 @@ def test_relayed_build_reports_why_the_relay_failed(tmp_path: Path) -> None:
     run(tmp_path, Node(), scenario)
 
 
+@pytest.mark.needs("git")
 @pytest.mark.parametrize("waits_for", ["relay", "socket", "git"])
 def test_cancelled_build_disconnects(tmp_path: Path, waits_for: str) -> None:
     """Cancelling ends a build that waits for a silent builder or Git server, and leaves no thread behind."""

@@ -10,7 +10,7 @@ import pytest
 
 import orch
 from orch._stack_apply import built_references
-from unit.cli.fake_control import FakeControl, serving
+from support.cli.fake_control import FakeControl, serving
 
 PINNED = {"shop_base": "sha256:1"}
 SECRET = """
@@ -48,6 +48,7 @@ def built(fake: FakeControl) -> list[tuple[str, object]]:
     return [(request["names"][0], request.get("images")) for request in fake.built]
 
 
+@pytest.mark.needs("git")
 def test_a_new_base_rebuilds_an_image_from_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Dockerfile is read from the repository, although the image exists."""
     repository = tmp_path / "app.git"

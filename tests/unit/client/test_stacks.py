@@ -12,8 +12,8 @@ import pytest
 
 import orch
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, UPDATE_STATE_ROLLBACK_COMPLETED
-from unit.cli.fake_control import FakeControl, serving
-from unit.cli.running import STACK, all_run, one_crashes
+from support.cli.fake_control import FakeControl, serving
+from support.cli.running import STACK, all_run, one_crashes
 
 
 def with_shop(directory: Path, fake: FakeControl, scenario: Callable[[orch.Client], Awaitable[None]]) -> None:

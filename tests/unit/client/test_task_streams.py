@@ -13,7 +13,7 @@ import pytest
 
 import orch
 from orch_proto.node_pb2 import LogLine, LogLines, RelayOutput
-from unit.cli.fake_control import FakeControl, serving
+from support.cli.fake_control import FakeControl, serving
 
 
 class Node(FakeControl):

@@ -14,7 +14,7 @@ from orch_model.services.verdict import Evidence, judge, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
-from unit.cli.fake_control import exit_status
+from support.cli.fake_control import exit_status
 
 EPOCH_MS = 1_000_000_000
 #: By exit status.

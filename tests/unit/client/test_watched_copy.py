@@ -16,7 +16,7 @@ from orch._convergence.removal import wait_until_gone
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Object, Service, Task
-from simulation.virtual_time import run
+from support.simulation.virtual_time import run
 
 LOST = Unavailable("lost contact", "the connection was closed")
 END = control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT_END)

@@ -9,7 +9,7 @@ from orch_compose.syntax.report import ComposeError
 from orch_manager.admission import validation
 from orch_model.services.autoscale import cpu_basis
 from orch_proto.specs_pb2 import AutoscaleConfig, ServiceSpec
-from unit.compose.loading import load
+from support.compose.loading import load
 
 
 def text(settings: str, others: str = "") -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_proto.types_pb2 import BlockDeviceLimit
-from unit.compose.loading import service
+from support.compose.loading import service
 
 
 def test_limits_are_grouped_by_device() -> None:

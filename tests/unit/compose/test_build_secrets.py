@@ -5,7 +5,7 @@ import pytest
 from orch_compose.isolated import editable_text, load_isolated
 from orch_compose.syntax.report import ComposeError
 from orch_proto.specs_pb2 import StackSpec
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 STACK = """
 secrets: {token: {environment: TOKEN}}

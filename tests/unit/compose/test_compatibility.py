@@ -8,7 +8,7 @@ from orch_compose.loader import LoadOptions, SourceFile, build_stack, load_model
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.report import ComposeError
 from orch_manager.admission import validation
-from unit.compose.loading import container, indent, load, problems, service
+from support.compose.loading import container, indent, load, problems, service
 
 WEB = "services:\n  web:\n    image: web\n"
 

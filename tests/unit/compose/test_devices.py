@@ -9,7 +9,7 @@ from orch_model.access.allowance import allows_privilege
 from orch_model.access.privileges import all_privileges, required_by_container
 from orch_proto.specs_pb2 import Team
 from orch_proto.types_pb2 import DeviceRequest
-from unit.compose.loading import container, load, service_problems
+from support.compose.loading import container, load, service_problems
 
 NVIDIA = "nvidia.com/gpu"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from unit.compose.loading import container
+from support.compose.loading import container
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_proto.specs_pb2 import ContainerSpec
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 BASE = """
 services:

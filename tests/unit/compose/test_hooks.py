@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_proto.types_pb2 import Hook
-from unit.compose.loading import container, service_problems
+from support.compose.loading import container, service_problems
 
 
 def test_hooks_reach_the_spec() -> None:

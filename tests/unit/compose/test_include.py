@@ -2,7 +2,7 @@
 
 import pytest
 
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 
 def test_an_included_file_has_its_own_directory_and_variables() -> None:

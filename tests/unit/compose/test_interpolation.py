@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_compose.syntax.interpolation import InterpolationError, Variables, substitute
-from unit.compose.loading import container, load, service, service_problems
+from support.compose.loading import container, load, service, service_problems
 
 VALUES = {"SET": "v", "EMPTY": "", "W": "w"}
 

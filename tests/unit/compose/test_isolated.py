@@ -10,7 +10,7 @@ from orch_compose.export import export_stack
 from orch_compose.isolated import editable_text, load_isolated
 from orch_compose.syntax.report import ComposeError
 from orch_proto.specs_pb2 import StackSpec
-from unit.compose.loading import load
+from support.compose.loading import load
 
 NEW = StackSpec(name="shop")
 WEB = "services:\n  web:\n    image: web\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from unit.compose.loading import service, service_problems
+from support.compose.loading import service, service_problems
 
 
 def reserving(*specs: str) -> str:

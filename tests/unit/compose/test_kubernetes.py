@@ -12,10 +12,11 @@ import yaml
 
 import orch
 from orch_compose.kubernetes.manifests import KubernetesManifests, translate
-from unit.compose.loading import load
+from support.compose.loading import load
+from support.paths import ROOT
 
 EVERY_FEATURE = Path(__file__).with_name("every_feature.yml")
-EXAMPLES = sorted((Path(__file__).parents[3] / "compose-examples").glob("*/stack.yml"))
+EXAMPLES = sorted((ROOT / "compose-examples").glob("*/stack.yml"))
 
 
 def manifests_of(path: Path) -> KubernetesManifests:

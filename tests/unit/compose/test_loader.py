@@ -13,7 +13,7 @@ from orch_proto.types_pb2 import (
     RESTART_CONDITION_NONE,
     RESTART_CONDITION_ON_FAILURE,
 )
-from unit.compose.loading import container, load, problems, service, service_problems
+from support.compose.loading import container, load, problems, service, service_problems
 
 
 def test_names_and_labels_match_docker_stack() -> None:

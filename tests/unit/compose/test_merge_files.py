@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_proto.specs_pb2 import ServiceSpec
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 
 def merged(first: str, second: str) -> ServiceSpec:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from unit.compose.loading import load
+from support.compose.loading import load
 
 TOP = "secrets: {a: {external: true}, b: {external: true}}\nconfigs: {a: {external: true}, b: {external: true}}"
 

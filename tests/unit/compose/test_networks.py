@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from unit.compose.loading import load, problems, service
+from support.compose.loading import load, problems, service
 
 PREDEFINED = "services: {{web: {{image: x, networks: [n]{more}}}}}\nnetworks: {{n: {{external: true, name: {name}}}}}"
 

@@ -7,7 +7,7 @@ import pytest
 from orch_compose.export import export_stack
 from orch_manager.admission import validation
 from orch_model.services.pods import partner_of
-from unit.compose.loading import indent, load, problems
+from support.compose.loading import indent, load, problems
 
 
 def pod(app: str = "", vpn: str = "") -> str:

@@ -15,8 +15,8 @@ from orch_manager.api.stacks.route_ports import set_route_ports
 from orch_model.ingress.rules import mismatches
 from orch_proto.types_pb2 import HealthConfig, HttpCheck
 from orch_rpc.errors import InvalidArgument
-from unit.cli.running import built
-from unit.compose.loading import container, load, service, service_problems
+from support.cli.running import built
+from support.compose.loading import container, load, service, service_problems
 
 
 def http(port: int, path: str) -> HealthConfig:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_model.access import privileges
 from orch_proto.types_pb2 import DeviceMapping
-from unit.compose.loading import container, service, service_problems
+from support.compose.loading import container, service, service_problems
 
 
 def test_privileges_reach_the_spec() -> None:

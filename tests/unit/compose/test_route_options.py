@@ -17,7 +17,7 @@ from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import EndpointSpec, Guard, Route
-from unit.compose.loading import load, service, service_problems
+from support.compose.loading import load, service, service_problems
 
 OPTIONS = "port: 80, allow: [10.0.0.0/8, fd00::/8], passwords: users, login: b.test/v?a=b, public: [/x, /y], "
 OPTIONS += "sticky: true, protocol: h2c, hsts: 30d"

@@ -8,7 +8,7 @@ from orch_compose.export import export_stack
 from orch_compose.isolated import editable_text
 from orch_model.ingress.one_line import parse_routes
 from orch_proto.types_pb2 import Route
-from unit.compose.loading import load, problems, service, service_problems
+from support.compose.loading import load, problems, service, service_problems
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from orch_model.cron import due_times
 from orch_model.services.schedules import schedule_problems
 from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import OVERLAP_QUEUE
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 FILE = "services:\n  job:\n    image: box\n    deploy: {mode: %s}\n    x-orch:\n      schedule: %s\n"
 

@@ -10,8 +10,8 @@ from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
 from orch_proto.specs_pb2 import ServiceSpec
-from unit.cli.running import built
-from unit.compose.loading import load, problems
+from support.cli.running import built
+from support.compose.loading import load, problems
 
 STACK = "secrets: {key: {file: key}}\nservices:\n  web:\n    image: web\n    %s\n"
 USE = "x-orch: {secret_environment: {KEY: key}}"

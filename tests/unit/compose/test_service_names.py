@@ -15,7 +15,7 @@ from orch_model.status.request_causes import likely_dependencies
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.callers import share_of
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 NODE_ID, TASK_ID = "n" * 25, "t" * 25
 

@@ -18,8 +18,8 @@ from orch_manager.api.stacks.changes import field_changes
 from orch_model.access import privileges
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
-from unit.cli.running import built
-from unit.compose.loading import load, service, service_problems
+from support.cli.running import built
+from support.compose.loading import load, service, service_problems
 
 #: A value for each syntax, so that a plain new setting needs no entry here. A choice takes its last word.
 BY_METAVAR = {"DURATION": "1m30s", "NUMBER": "2", "PERCENT": "10%"}

@@ -4,7 +4,7 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_proto import defaults
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 
 def chain(length: int, body: str) -> str:
@@ -13,7 +13,7 @@ def chain(length: int, body: str) -> str:
     return "\n".join(["services:", *lines, f"  s{length}: {{image: a}}"])
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 def test_long_chains_load() -> None:
     """Chains of extends and depends_on may be longer than Python's recursion limit."""
     spec = load(chain(1200, "extends: NEXT, depends_on: !override [NEXT]")).spec

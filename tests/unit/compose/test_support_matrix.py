@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from tools.support_matrix import replace
 
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Shape, Support, Table
+from support.paths import ROOT
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/reference/compose.md"
+PAGE = ROOT / "docs/reference/compose.md"
 
 
 def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:

@@ -5,7 +5,7 @@ import pytest
 from orch_model.templates import files
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto.objects_pb2 import Task
-from unit.compose.loading import container
+from support.compose.loading import container
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from orch_compose.syntax.dotenv import EnvFileError, parse_env_file, parse_raw_e
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports, split_command
 from orch_model.volumes.short_syntax import parse_volume
 from orch_support.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes
-from unit.compose.loading import service, service_problems
+from support.compose.loading import service, service_problems
 
 MIB = 1024 * 1024
 

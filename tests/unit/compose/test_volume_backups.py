@@ -7,7 +7,7 @@ import pytest
 from orch_compose.export import export_stack
 from orch_manager.api.stacks.changes import field_changes
 from orch_proto.backups_pb2 import BackupPolicy
-from unit.compose.loading import load, problems, service_problems
+from support.compose.loading import load, problems, service_problems
 
 LONG = BackupPolicy(cron="0 3,15 * * *", time_zone="Europe/Berlin", max_pause_ms=60_000, keep={"daily": 7})
 

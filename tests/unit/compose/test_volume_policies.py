@@ -8,7 +8,7 @@ from orch_compose.export import export_stack
 from orch_manager.api.stacks.changes import field_changes
 from orch_model.x_orch_settings import ignored_labels
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 
 def file(volume: str) -> str:

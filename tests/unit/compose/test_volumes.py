@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
-from unit.compose.loading import load, problems
+from support.compose.loading import load, problems
 
 SERVICE = "services: {{web: {{image: x, volumes: [{use}]}}}}\nvolumes: {{data: {volume}}}\n"
 

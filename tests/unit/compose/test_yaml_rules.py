@@ -104,7 +104,7 @@ def test_locations_and_spelling_are_preserved() -> None:
     assert (value.mark.line, value.text, value.value) == (2, "1.10", 1.1)
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_any_text_is_read_or_refused(text: str) -> None:
     """Reading never raises: it gives a mapping, or a problem."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from prometheus_client import generate_latest
@@ -17,8 +16,9 @@ from orch_manager.observability.metrics import ObjectCollector, StateCollector
 from orch_manager.state.census import Census
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from simulation.cluster import SimulatedCluster
-from simulation.virtual_time import run
+from support.paths import ROOT
+from support.simulation.cluster import SimulatedCluster
+from support.simulation.virtual_time import run
 
 DAY_MS = 86_400_000
 UP = [EndpointStatus(f"https://etcd-{n}:2379", "", n, n == 1, "3.4.23", 0.002, 100, 50, 1000) for n in range(1, 6)]
@@ -97,7 +97,7 @@ def test_only_administrators_see_etcd(role: UserRole, leader_id: int | None) -> 
         plain = with_third(replace(DOWN[2], url="http://etcd-3:2379"))
         cluster = await on_etcd(plain, problem=AWAY, leader_id=leader_id)
         calling_as(Caller(CallerKind.USER, "ann", user_role=role), "Control/ClusterInfo")
-        info = await cluster.manager.control._cluster.info(stale=False, all_managers=True)
+        info = await cluster.manager.control.cluster.info(stale=False, all_managers=True)
         assert info.engine == "etcd"
         assert any("etcd" in warning for warning in info.warnings)
         for secret in ("etcd-1", "etcd-3", "/orch/", "plain http", "3.4.23"):
@@ -112,7 +112,7 @@ def test_a_manager_without_state_speaks_only_for_itself() -> None:
     async def scenario() -> None:
         cluster = await on_etcd(HEALTHY, problem=AWAY, leader_id=None, applied_index=0)
         calling_as(Caller(CallerKind.USER, "ann", user_role=UserRole.ADMIN), "Control/ClusterInfo")
-        info = await cluster.manager.control._cluster.info(stale=False)
+        info = await cluster.manager.control.cluster.info(stale=False)
         assert info.warnings[0].startswith(f"this manager cannot work: {AWAY.reason}")
 
     run(scenario())
@@ -130,7 +130,7 @@ def test_metrics_leave_out_what_is_unknown() -> None:
         return generate_latest(metrics.registry).decode() + " ".join(each.name for each in await objects.in_thread())
 
     async def scenario() -> None:
-        text, page = await scrape(), (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
+        text, page = await scrape(), (ROOT / "docs/reference/metrics.md").read_text()
         assert set(re.findall(r"orch_datastore_\w+", text)) == set(re.findall(r"orch_datastore_\w+", page))
         assert not [name for name in re.findall(r"`(\w+)`", page.partition("are not exported")[2]) if name in text]
         assert re.findall(r".*etcd-3.*", text) == ['orch_datastore_endpoint_up{endpoint="https://etcd-3:2379"} 0.0']

@@ -11,7 +11,7 @@ import pytest
 
 from orch_network.addresses import IPV4, IPV6
 from orch_network.host.port_reservations import PortKey, PortReservations
-from processes import idle_shell
+from support.processes import idle_shell
 
 HOST = "127.0.0.1"
 

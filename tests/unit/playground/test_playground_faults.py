@@ -17,7 +17,7 @@ from orch_playground.delay_line import MAX_FRAMES, DelayQueue, tap_name
 from orch_playground.layout import Layout
 from orch_playground.processes import identify, with_directory_option
 from orch_rpc.errors import InvalidArgument
-from processes import idle_shell
+from support.processes import idle_shell
 
 FIVE = Layout("x", IPv4Network("10.9.0.0/24"), 5)
 NAMES = [node.hostname for node in FIVE.nodes]

@@ -1,11 +1,3 @@
 """Fixtures for the tests of running Raft engines."""
 
-import pytest
-
-from orch_raft.watchdog import LoopWatchdog
-
-
-@pytest.fixture
-def steady_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keeps a leader from handing over because the machine is busy. Ticks are counted, so stalls cause no election."""
-    monkeypatch.setattr(LoopWatchdog, "should_hand_over", lambda *_: False)
+from support.raft.fixtures import steady_leader  # noqa: F401 -- fixtures

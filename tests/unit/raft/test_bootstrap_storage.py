@@ -9,7 +9,7 @@ from orch_consensus.engine import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, is_initialised, open_storage
-from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
+from support.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 DIRECTORY = Path("/state/raft")
 MEMBER = Member(77, "node-1", "192.0.2.7:2377")

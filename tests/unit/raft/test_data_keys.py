@@ -13,8 +13,8 @@ from orch_consensus.key_file import create_key_file, read_key_file, write_key_fi
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_locked, open_storage
-from unit.raft.counting_machine import CountingMachine
-from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
+from support.raft.counting_machine import CountingMachine
+from support.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 DIRECTORY = Path("/keys")
 MEMBER = Member(3, "node-3")

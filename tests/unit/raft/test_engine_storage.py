@@ -1,4 +1,4 @@
-"""The embedded engine and its own disk. What both engines promise is in tests/unit/consensus."""
+"""The embedded engine and its own disk. What both engines promise is in tests/integration/consensus."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -19,8 +19,8 @@ from orch_consensus.errors import (
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, is_initialised, open_storage
-from unit.raft.counting_machine import CountingMachine
-from unit.raft.engine_harness import TIMEOUT_S, EngineHarness
+from support.raft.counting_machine import CountingMachine
+from support.raft.engine_harness import TIMEOUT_S, EngineHarness
 
 MEMBER = Member(0x5EED, "node-1", "192.0.2.1:2377")
 

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from free_ports import free_ports
 from orch_consensus import exit_watch
 from orch_consensus.exit_watch import wait_for_exit
 from orch_rpc import servers, tls
 from orch_rpc.addresses import Address
 from orch_rpc.connection_limits import ConnectionLimiter
 from orch_rpc.identity import IdentitySource
-from unit.raft.tls_member import TIMEOUT_S, run, until
-from unit.trust.servers import TestCluster, store_with
+from support.free_ports import free_ports
+from support.raft.tls_member import TIMEOUT_S, run, until
+from support.rpc.servers import TestCluster, store_with
 
 _LISTENER = """
 import socket, sys

@@ -20,7 +20,7 @@ from orch_raft.storage import (
     open_storage,
     prepare_joiner,
 )
-from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
+from support.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 DIRECTORY = Path("/state/raft")
 OPTIONS = EngineOptions(

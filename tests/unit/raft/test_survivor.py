@@ -11,11 +11,11 @@ from orch_consensus.errors import DirectoryInUse, Removed
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster
-from unit.consensus.clusters import TIMEOUT_S
-from unit.raft.counting_machine import CountingMachine
-from unit.raft.raft_cluster import RaftCluster
+from support.consensus.clusters import TIMEOUT_S
+from support.raft.counting_machine import CountingMachine
+from support.raft.raft_cluster import RaftCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_leader")]
+pytestmark = pytest.mark.usefixtures("steady_leader")
 
 MEMBER = Member(5, "node-5", "192.0.2.5:2377")
 

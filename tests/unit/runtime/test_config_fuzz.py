@@ -15,8 +15,6 @@ from orch_runtime.config.devices import DeviceNode
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import BindRootfs, Plan
 
-pytestmark = pytest.mark.slow
-
 _WORDS = [
     "/",
     "..",

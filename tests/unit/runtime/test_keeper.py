@@ -13,7 +13,7 @@ from orch_kernel import fdstore
 from orch_runtime import keeper
 from orch_runtime.keeper import SUPERVISOR, Keeper, ManagedProcess
 from orch_runtime.supervisor.exits import ExitJournal
-from process_state import in_child
+from support.process_state import in_child
 
 
 @in_child

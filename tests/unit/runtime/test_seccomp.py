@@ -14,8 +14,6 @@ from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
 
-pytestmark = pytest.mark.slow
-
 X86_64, I386, OTHER = 0xC000003E, 0x40000003, 0x12345678
 HOST = Host("x86_64", (6, 1))
 ALLOW, ERRNO = 0x7FFF0000, 0x00050000

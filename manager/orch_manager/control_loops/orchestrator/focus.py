@@ -2,7 +2,7 @@
 
 When one task of 10,000 changes, reading them all again would make every status report as costly as a deploy. So the
 decisions see a sample, and only count the other slots. This is purely an optimisation: the sample must lead to the
-same decisions as all tasks, which tests/simulation/test_scale_loops.py checks. If it may not, they get all tasks.
+same decisions as all tasks, which tests/simulation/scale/test_scale_loops.py checks. If it may not, they get all tasks.
 
 A slot is *at rest* if it has one live task, on a node where that can stay, and `slots.decide` has no action or timer
 for it. It keeps its `_Group` until one of its tasks or its node changes. The sample has:

@@ -6,7 +6,7 @@ from orch_consensus.engine import Role
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.ready import Recovered
 from orch_raft.log.records import HardState
-from unit.raft.core.harness import (
+from support.raft.core.harness import (
     Disk,
     Network,
     NodeHarness,

@@ -6,7 +6,7 @@ import pytest
 
 from orch_consensus.engine import Role
 from orch_raft.core.messages import MessageKind
-from unit.raft.core.harness import Network, NodeHarness, single_node
+from support.raft.core.harness import Network, NodeHarness, single_node
 
 TERM = 2
 

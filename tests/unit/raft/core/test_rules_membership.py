@@ -9,7 +9,7 @@ from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.membership_encoding import decode_change, decode_membership, encode_change, encode_membership
-from unit.raft.core.harness import (
+from support.raft.core.harness import (
     Disk,
     Network,
     NodeHarness,

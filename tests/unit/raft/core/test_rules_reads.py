@@ -5,7 +5,7 @@ import pytest
 from orch_consensus.engine import Role
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
-from unit.raft.core.harness import Network, NodeHarness, acknowledge, elect, single_node
+from support.raft.core.harness import Network, NodeHarness, acknowledge, elect, single_node
 
 
 def _leader(voters: int = 3, **limits: int) -> NodeHarness:

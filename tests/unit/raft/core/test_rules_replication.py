@@ -8,7 +8,7 @@ from orch_consensus.errors import SafetyViolation
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.log.records import HardState, WriteBatch, decode_batch, encode_batch
-from unit.raft.core.harness import Network, NodeHarness, acknowledge, command, elect, single_node
+from support.raft.core.harness import Network, NodeHarness, acknowledge, command, elect, single_node
 
 
 def _log(harness: NodeHarness) -> list[tuple[int, int]]:

@@ -7,7 +7,7 @@ from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.progress import ProgressState
 from orch_raft.log.records import HardState
-from unit.raft.core.harness import (
+from support.raft.core.harness import (
     Disk,
     Network,
     NodeHarness,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from unit.raft.core.script import Block, Script, parse, render
+from support.raft.core.script import Block, Script, parse, render
 
 _FILES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 

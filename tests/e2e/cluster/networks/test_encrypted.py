@@ -1,0 +1,89 @@
+"""Encrypted overlay networks. `tests/e2e/guest` runs this module on a kernel with WireGuard."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from orch_network.host.features import can_encrypt
+from support.cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
+from support.cluster.route_lab import route_lab, service
+from support.cluster.shared_playgrounds import build_test_image, running_playground
+
+WORD = "nobody-reads-this"
+STACK = f"""
+services:
+  vault:
+    image: test:1
+    command: ["sh", "-c", "echo {WORD} > /word; exec httpd -f -p 80 -h /"]
+    stop_signal: KILL
+    ports: ["8090:80"]
+    networks: [safe]
+    deploy: {{placement: {{constraints: [node.hostname == node-2]}}}}
+networks:
+  safe: {{driver_opts: {{encrypted: ""}}}}
+"""
+
+
+@pytest.fixture
+def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
+    """A manager and a worker."""
+    if not can_encrypt():
+        pytest.skip("this kernel has no WireGuard (tests/e2e/guest runs this with one that has)")
+    playground = Playground(f"safe-{os.getpid()}", unique_subnet(1), tmp_path, workers=1)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        yield playground
+
+
+def listen(playground: Playground, node: int) -> socket.socket:
+    """Captures all packets on a node's interface."""
+    capture = on_node(
+        playground.node_layout(node), lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+    )
+    capture.bind(("eth0", 3))
+    capture.settimeout(0)
+    return capture
+
+
+def check_encrypted(capture: socket.socket) -> None:
+    """Checks that the captured traffic between tasks went through WireGuard, and that none of it shows `WORD`."""
+    captured = []
+    while not captured or captured[-1]:
+        try:
+            captured.append(capture.recv(65_535))
+        except BlockingIOError:
+            captured.append(b"")
+    ports = {int.from_bytes(item[36:38], "big") for item in captured if item[12:14] == b"\x08\x00" and item[23] == 17}
+    assert 4790 in ports
+    assert 4789 not in ports
+    assert not any(WORD.encode() in item for item in captured)
+
+
+def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
+    """Traffic forwarded to a task on another node is encrypted, before and after a restart."""
+    pair.deploy("safe", STACK)
+    with listen(pair, 2) as capture:
+        assert pair.get(8090, "/word").strip() == WORD
+        check_encrypted(capture)
+    pair.power_off(2)
+    pair.start(2)
+    pair.wait_running("safe_vault", 1)
+    wait_for(lambda: pair.get(8090, "/word").strip() == WORD, "a response under the new key")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_routes_work_on_an_encrypted_network(pair: Playground) -> None:
+    """A request stays encrypted between the proxy and a task on another node."""
+    web = service("safe.example.com") | {"deploy": {"placement": {"constraints": ["node.hostname == node-2"]}}}
+    with route_lab(pair) as lab:
+        lab.deploy("safe", web=web, networks={"default": {"driver_opts": {"encrypted": ""}}})
+        site = lab.sites("safe.example.com")[0]
+        with listen(pair, 2) as capture:
+            assert site.post(f"/{WORD}").body.startswith(f"POST /{WORD} ")
+            check_encrypted(capture)

@@ -1,0 +1,233 @@
+"""The page's actions, editor and shell against a real cluster, called as its socket calls them."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch import FailedPrecondition, LocalSockets, NotFound, PermissionDenied, Principal, StackFileError, UserRole
+from orch_cli.dispatch import Invocation, dispatch
+from orch_gateway.web.actions import Changed
+from orch_gateway.web.calls import Call
+from orch_gateway.web.routes import ROUTES
+from orch_proto.defaults import PAGE_SHELL_WINDOW
+from support.cluster.playground_driver import Playground, wait_for
+from support.docker.clients import DockerCli
+from support.docker.sample_stack import STACK as DOCKER_STACK
+
+pytestmark = pytest.mark.long
+ADMIN = Principal("ada", UserRole.ADMIN)
+EVE = Principal("eve", UserRole.DEPLOY, "kiosk")
+READER = Principal("rita", UserRole.READ)
+WEB = """# the kiosk
+services:
+  web:
+    image: test:1
+    init: true
+    environment: {V: "1"}
+    deploy: {replicas: 3, update_config: {monitor: 100ms, parallelism: 0}, rollback_config: {monitor: 100ms}}
+"""
+
+
+def calling(cluster: Playground, user: Principal, arguments: dict[str, Any]) -> Call:
+    sockets = LocalSockets(cluster.node.manager_socket.parent)
+    return Call(user, sockets.client(user), None, arguments)  # type: ignore[arg-type]
+
+
+def ask(cluster: Playground, route: str, user: Principal = ADMIN, **arguments: Any) -> Any:
+    async def answer() -> Any:
+        return [item async for item in ROUTES[route].handler(calling(cluster, user, arguments))][-1]
+
+    return asyncio.run(answer())
+
+
+def preview(cluster: Playground, action: str, name: str, user: Principal = ADMIN, **arguments: Any) -> Any:
+    """Returns a preview whose command the command line accepts. Its entry ``act`` confirms it."""
+    arguments |= {"action": action, "name": name}
+    plan = ask(cluster, "preview", user, **arguments)
+    assert isinstance(dispatch(shlex.split(plan["command"])[1:]), Invocation)
+    return plan | {"act": lambda **more: ask(cluster, "act", user, **arguments, seen=plan["seen"], **more)}
+
+
+def assert_round_trip(cluster: Playground, name: str = "kiosk") -> str:
+    file = ask(cluster, "stack-file", name=name)
+    plan = preview(cluster, "deploy", name, text=file["text"], opened=file["opened"])
+    assert (plan["changes"], plan["placements"], plan["risks"]) == ([], [], []), file["text"]
+    return str(file["text"])
+
+
+@pytest.fixture
+def cluster(trio: Playground) -> Iterator[Playground]:
+    yield trio
+    for stack in trio.orch("stack", "ls", "--format", "{{.Name}}").stdout.split():
+        trio.orch("stack", "rm", stack)
+
+
+@pytest.fixture
+def team(cluster: Playground) -> Iterator[None]:
+    """Gives the stack kiosk to Eve's team."""
+    with cluster.team("kiosk"):
+        yield
+
+
+@pytest.mark.usefixtures("team")
+def test_an_action_runs_once_and_only_as_previewed(cluster: Playground) -> None:
+    cluster.deploy("kiosk", WEB)
+    mine, theirs = (preview(cluster, "scale", "kiosk_web", user, replicas=n) for user, n in ((ADMIN, 1), (EVE, 4)))
+    assert (mine["command"], len(mine["placements"][0]["leaving"])) == ("orch service scale kiosk_web=1", 2)
+    theirs["act"]()
+    with pytest.raises(Changed, match="eve changed kiosk_web"):
+        mine["act"]()
+    cluster.wait_running("kiosk_web", 4)
+    restart = preview(cluster, "restart", "kiosk_web", EVE)
+    assert restart["placements"][0]["replaced"] == "4"
+    restart["act"]()
+    with pytest.raises(Changed):
+        restart["act"]()
+    cluster.deploy("kiosk", WEB.replace('"1"', '"2"').replace("parallelism: 0", "delay: 1h"), "--detach")
+    for action in ("pause", "resume", "rollback-service"):
+        preview(cluster, action, "kiosk_web", EVE)["act"]()
+    back = preview(cluster, "rollback-stack", "kiosk", EVE, version=1)
+    assert back["command"] == "orch stack rollback kiosk --to 1"
+    cluster.deploy("kiosk", WEB + "  idle: {image: 'test:1', scale: 0}", "--detach")
+    with pytest.raises(Changed, match="deployed version 4"):
+        back["act"]()
+    assert "kiosk_idle" in str(ask(cluster, "stack-changes", READER, name="kiosk", version=4))
+    preview(cluster, "remove-stack", "kiosk", EVE)["act"]()
+
+
+@pytest.mark.usefixtures("team")
+def test_a_canary_is_promoted_from_the_page_or_with_its_stack(cluster: Playground) -> None:
+    text = WEB + "    x-orch: {canary: {replicas: 1}}\n"
+    cluster.deploy("kiosk", text)
+    cluster.deploy("kiosk", text.replace('"1"', '"2"'))
+    assert "The canary of kiosk_web awaits promotion" in cluster.orch("status", "kiosk").stdout
+    promotion = preview(cluster, "promote-canary", "kiosk_web", EVE)
+    assert (promotion["command"], promotion["placements"][0]["replaced"]) == ("orch service promote kiosk_web", "2")
+    assert preview(cluster, "force-canary", "kiosk_web", EVE)["command"] == "orch service promote --force kiosk_web"
+    promotion["act"]()
+    cluster.deploy("kiosk", text.replace('"1"', '"3"'))
+    assert cluster.orch("stack", "ps", "kiosk").stdout.count("(canary)") == 1
+    cluster.orch("stack", "promote", "kiosk")
+    assert [task.spec.container.env for task in cluster.running("kiosk_web")] == [["V=3"]] * 3
+
+
+@pytest.mark.usefixtures("team")
+def test_plans_need_the_rights_of_the_action(cluster: Playground) -> None:
+    cluster.deploy("blog", WEB)
+    node = cluster.nodes[1].hostname
+    for action, name in (("scale", "blog_web"), ("restart", "blog_web"), ("drain", node), ("deploy", "blog")):
+        with pytest.raises((PermissionDenied, NotFound)):
+            preview(cluster, action, name, EVE, text=WEB)
+    with pytest.raises((PermissionDenied, NotFound)):
+        ask(cluster, "stack-file", EVE, name="blog")
+    with pytest.raises(PermissionDenied):
+        preview(cluster, "restart", "blog_web", READER)
+
+
+def test_a_drain_names_the_tasks_and_the_data(cluster: Playground) -> None:
+    cluster.deploy("kiosk", WEB + "  db: {image: 'test:1', init: true, volumes: ['db:/db']}\nvolumes: {db: }")
+    node_id = cluster.running("kiosk_db")[0].node_id
+    node = cluster.orch("node", "inspect", "-f", "{{.Description.Hostname}}", node_id).stdout.strip()
+    drain = preview(cluster, "drain", node)
+    assert drain["command"] == f"orch node drain --force {node}"
+    assert drain["risks"] == [f"kiosk_db (volume kiosk_db) leaves its data behind on {node}"]
+    with pytest.raises(Changed, match="not accepted"):
+        drain["act"]()
+    try:
+        assert drain["act"](accepted=drain["risks"]) == {"warnings": []}
+        for action in ("pause-node", "promote", "demote"):
+            preview(cluster, action, cluster.nodes[1].hostname)
+    finally:
+        preview(cluster, "activate", node)["act"]()
+
+
+def test_the_editor_round_trips(cluster: Playground) -> None:
+    cluster.deploy("kiosk", WEB)
+    assert assert_round_trip(cluster) == WEB
+    extra = "    env_file: env\n    secrets: [key]\n    configs: [page]\n    labels: {a: $$b$PATH}\n"
+    extra += "    volumes: [./env:/env:ro]\n  built: {build: ., init: true}\n"
+    path = Path(cluster.file(WEB + extra + "secrets: {key: {file: key}}\nconfigs: {page: {file: env}}"))
+    for name, text in (("env", "A=b"), ("key", "hunter2"), ("Dockerfile", "FROM test:1")):
+        path.with_name(name).write_text(text)
+    override = cluster.file("services: {web: {user: '5'}}")
+    cluster.orch("deploy", "--grant", "--name", "kiosk", str(path), override)
+    text = assert_round_trip(cluster)
+    seen = ask(cluster, "stack-file", READER, name="kiosk")
+    assert "hunter2" not in str(seen)
+    assert json.dumps(seen["source"]) in cluster.orch("stack", "inspect", "kiosk").stdout
+    opened = ask(cluster, "stack-file", name="kiosk")["opened"]
+    edit = preview(cluster, "deploy", "kiosk", text=text.replace("A: b", "A: c"), opened=opened)
+    assert (edit["kept"], [change["name"] for change in edit["changes"]]) == (
+        ["kiosk_key", "kiosk_page"],
+        ["kiosk_web"],
+    )
+    edit["act"]()
+    assert "ada deployed version 3" in preview(cluster, "deploy", "kiosk", text=text, opened=opened)["risks"][0]
+    cluster.orch("stack", "wait", "kiosk", ok=False)
+    assert cluster.orch("exec", "kiosk_web", "cat", "/run/secrets/key").stdout == "hunter2"
+    for command in (("service", "scale", "kiosk_web=2"), ("stack", "rollback", "kiosk", "--to", "2")):
+        cluster.orch(*command)
+        assert_round_trip(cluster)
+    kept, pruned = (preview(cluster, "deploy", "kiosk", text=WEB, prune=prune) for prune in (False, True))
+    assert "kiosk_built is not in the file and keeps running" in kept["warnings"][0]
+    assert ("remove", "kiosk_built") in [(change["change"], change["name"]) for change in pruned["changes"]]
+
+
+def test_a_stack_from_docker_round_trips(cluster: Playground) -> None:
+    path = Path(cluster.file(DOCKER_STACK))
+    path.with_name("content").write_text("one")
+    DockerCli(cluster)("stack", "deploy", "-c", str(path), "both")
+    cluster.wait_running("both_web", 1)
+    text, opened = assert_round_trip(cluster, "both"), ask(cluster, "stack-file", name="both")["opened"]
+    (change,) = preview(cluster, "deploy", "both", text=text.replace("front\n", "x\n", 1), opened=opened)["changes"]
+    assert change["fields"] == [["labels.tier", "front", "x"]]
+
+
+def test_a_new_stack_asks_for_its_grants_and_reads_no_file(cluster: Playground) -> None:
+    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*the page cannot read other files"):
+        preview(cluster, "deploy", "kiosk", text=WEB + "    env_file: /etc/passwd")
+    plan = preview(cluster, "deploy", "kiosk", text=WEB + "    privileged: true")
+    assert plan["command"].endswith(" --grant")
+    with pytest.raises(Changed, match="take over a node"):
+        plan["act"]()
+    plan["act"](accepted=plan["risks"])
+    cluster.wait_running("kiosk_web", 3)
+
+
+@pytest.mark.usefixtures("team")
+def test_a_shell_waits_for_the_page_and_ends_with_the_call(cluster: Playground) -> None:
+    cluster.deploy("kiosk", WEB)
+    task = cluster.running("kiosk_web")[0].id
+
+    async def flood() -> None:
+        call = calling(cluster, EVE, {"task": task, "rows": 20, "columns": 70})
+        async with aclosing(ROUTES["shell"].handler(call)) as messages:
+            assert await anext(messages) == {"command": f"orch exec -it {task} sh"}
+            call.inputs.put_nowait({"size": [30, 90]})
+            call.inputs.put_nowait({"keys": base64.b64encode(b"stty size; yes\n").decode()})
+            outputs: list[bytes] = []
+            while len(outputs) < PAGE_SHELL_WINDOW:
+                message: Any = await anext(messages)
+                outputs += [base64.b64decode(message["output"])] if "output" in message else []
+            call.inputs.put_nowait({"keys": ""})  # input still flows, and its confirmation is the only answer
+            assert await anext(messages) == {"written": True}
+            call.inputs.put_nowait({"shown": True})
+            while b"30 90" not in b"".join(outputs):
+                message = await anext(messages)
+                outputs.append(base64.b64decode(message.get("output", "")))
+                call.inputs.put_nowait({"shown": True})
+
+    asyncio.run(flood())
+    wait_for(lambda: "yes" not in cluster.orch("exec", task, "ps").stdout or None, "the shell's end")
+    cluster.orch("exec", task, "rm", "/bin/sh")
+    with pytest.raises(FailedPrecondition, match="neither bash nor sh"):
+        ask(cluster, "shell", EVE, task=task)

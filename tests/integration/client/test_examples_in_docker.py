@@ -1,0 +1,25 @@
+"""The examples of `x-orch` features stay valid for ``docker stack config``."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from support.docker.clients import installed_client
+from support.paths import ROOT
+
+EXAMPLES = ROOT / "compose-examples"
+#: `gpu` is missing, because Docker rejects both of the standard keys that ask for a GPU.
+VALID = (
+    *("autoscale", "backup", "health-checks", "journald", "kubernetes"),
+    *("pod", "port-forward", "rebalance", "secret-environment"),
+)
+
+
+@pytest.mark.parametrize("example", VALID)
+def test_docker_accepts_the_example(example: str) -> None:
+    """Its schema has neither ``name`` nor the long form of ``depends_on``."""
+    command = [installed_client("docker-29"), "stack", "config", "-c", EXAMPLES / example / "stack.yml"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr

@@ -1,0 +1,3 @@
+"""Fixtures for the tests of the etcd engine."""
+
+from support.etcd.fixtures import cluster, etcd, impatient, on_own  # noqa: F401 -- fixtures

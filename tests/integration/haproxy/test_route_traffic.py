@@ -1,0 +1,303 @@
+"""Request metrics, reports to the leader and the access log, with a real HAProxy."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections import Counter
+from contextlib import closing, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from orch_agent.ingress.access_log import AccessLog
+from orch_agent.ingress.traffic import TrafficCounter
+from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_model.usage import RESPONSE_BOUNDS_MS
+from orch_proto import defaults
+from orch_proto import dispatcher_pb2 as dispatcher
+from support.agent.guard_rig import http2
+from support.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
+from support.polling import until
+
+
+async def scrape(traffic: TrafficCounter) -> dict[str, float]:
+    """Returns the values above 0, by name and labels, such as "requests_total shop shop_web shop.test / 2xx"."""
+    return {
+        " ".join([sample.name.removeprefix("orch_route_"), *filter(None, sample.labels.values())]): sample.value
+        for family in await traffic.metrics()
+        for sample in family.samples
+        if sample.value and family.type != "histogram"
+    }
+
+
+async def reported(traffic: TrafficCounter) -> set[tuple[int, int, int, int]]:
+    report = await traffic.report()
+    assert report is not None
+    return {(each.spec_version, each.requests, each.errors, each.in_flight) for each in report.counts}
+
+
+async def requests_finish(traffic: TrafficCounter) -> None:
+    """Waits until no request is in flight. A client can have its response before HAProxy has counted it."""
+    async with asyncio.timeout(20):
+        while True:
+            if not any(name.startswith("requests_in_flight") for name in await scrape(traffic)):
+                return
+            await asyncio.sleep(0.01)
+
+
+@with_rig(backends=2)
+async def test_counters_equal_the_clients_count(rig: Rig) -> None:
+    """They outlast their servers. A version's series end with it, and a new route inherits nothing."""
+    traffic, web = TrafficCounter(rig.ingress, lambda: rig.assigned), {"name": "shop_web", "stack_name": "shop"}
+    assert await traffic.report() is None
+    await rig.assign("keep", route("keep.test"))
+    for version in (1, 2, 3):
+        await rig.assign("web", SHOP, tasks=[RouteEndpoint(f"t{version}", version)], **web)
+        for _ in range(version):
+            await rig.ask("shop.test/")
+    await rig.ask("http://shop.test/")
+    labels = "shop shop_web shop.test /"
+    lasting = {f"requests_total {labels} 2xx": 6, f"requests_total {labels} 3xx": 1}
+    versions = [{f"version_requests_total {labels} {version}": version} for version in (1, 2, 3)]
+    await until(lambda: len(rig.targets["web"]) == 1)
+    await requests_finish(traffic)
+    assert await scrape(traffic) == lasting | versions[0] | versions[1] | versions[2]
+    assert await reported(traffic) == {(0, 7, 0, 0), (1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 0)}
+    assert await reported(traffic) == set()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "VERSION_METRICS_KEPT_MS", 0)
+        assert await scrape(traffic) == lasting | versions[2]
+    await rig.assign("web")
+    await until(lambda: not rig.targets["web"])
+    await rig.assign("next", route("next.test/api"), tasks=["t4"], name="next")
+    await rig.ask("next.test/api/x")
+    await requests_finish(traffic)
+    assert await scrape(traffic) == {
+        "requests_total next next.test /api 2xx": 1,
+        "version_requests_total next next.test /api 1": 1,
+    }
+
+
+@with_rig()
+async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
+    """They include the statuses that HAProxy makes up. A request that another task answers counts for that one."""
+    answers = [b"HTTP/1.1 500 No\r\nContent-Length: 0\r\nConnection: close\r\n\r\n", b"", b"junk\r\n\r\n"]
+
+    async def fail(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(EOFError):
+            await read_head(reader)
+            writer.write(answers.pop())
+        writer.close()
+
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    canary = rig._servers["new"] = await asyncio.start_server(fail, "127.0.0.1")
+    await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
+    assert Counter([(await rig.ask("shop.test/")).status for _ in range(6)]) == {200: 3, 500: 1, 502: 2}
+    await requests_finish(traffic)
+    assert await reported(traffic) == {(0, 6, 3, 0), (1, 3, 0, 0), (2, 3, 3, 0)}
+    canary.close()
+    assert {(await rig.ask("shop.test/")).status for _ in range(4)} == {200}
+    await requests_finish(traffic)
+    assert await reported(traffic) == {(0, 4, 0, 0), (1, 4, 0, 0)}
+
+
+@with_rig()
+async def test_reports_tell_a_hang_from_slow_answers(rig: Rig) -> None:
+    """Requests are unanswered once a client has given up. Open WebSockets have had their answer."""
+    traffic, totals = TrafficCounter(rig.ingress, lambda: rig.assigned), Counter[str]()
+
+    async def count() -> Counter[str]:
+        report = await traffic.report()
+        assert report is not None
+        for each in report.counts:
+            totals.update(successes=each.successes, unanswered=each.unanswered, broken=each.connection_errors)
+        return +totals
+
+    await rig.assign("web", SHOP, tasks=["t1"])
+    socket, *clients = [await rig.connect("shop.test") for _ in range(4)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "ROUTE_HANG_MS", 0)
+        await socket.ask("/", UPGRADE)
+        assert await count() == {"successes": 1}
+        for client in clients:
+            client.writer.write(b"GET /slow HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+        await until(lambda: rig.connections["t1"] == 4)
+        assert await count() == {"successes": 1}
+        clients[0].writer.close()
+        while await count() != {"successes": 1, "unanswered": 3}:  # noqa: ASYNC110 -- the rig has a deadline
+            await asyncio.sleep(0.02)
+
+
+@pytest.mark.slow
+@with_rig()
+async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
+    """That holds even if the clients leave before the proxy has tried again."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP, tasks=["t1"])
+    rig._servers["t1"].close()
+    clients = [await rig.connect("shop.test") for _ in range(3)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "ROUTE_HANG_MS", 0)
+        for client in clients:
+            client.writer.write(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+        while (await scrape(traffic)).get("version_requests_total shop.test / 1", 0) < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        for client in clients:
+            client.writer.close()
+        await requests_finish(traffic)
+        report = await traffic.report()
+    assert report is not None
+    whole, version = report.counts
+    assert (whole.errors + whole.connection_errors, version.unanswered, version.successes) == (3, 0, 0)
+
+
+@pytest.mark.slow
+@with_rig()
+async def test_a_visitor_who_breaks_off_causes_no_errors(rig: Rig) -> None:
+    """Such a request has no status, like one for which no task accepts a connection."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP, tasks=["t1"])
+    client = await rig.connect("shop.test")
+    client.writer.write(b"POST / HTTP/1.1\r\nHost: shop.test\r\nContent-Length: 9\r\n\r\n")
+    await until(lambda: rig.connections["t1"])
+    await rig.ask("shop.test/")
+    client.writer.close()
+    await requests_finish(traffic)
+    report = await traffic.report()
+    assert report is not None
+    assert [each.errors + each.connection_errors for each in report.counts] == [0, 0]
+
+
+@with_rig()
+async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
+    """A held request asks for its service at once. Both are in every report until they end."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP, idle_after_ms=1000)
+    connection = await rig.connect("shop.test")
+    upgrade = asyncio.create_task(connection.ask("/", UPGRADE))
+    assert (await traffic.next_held()).service_ids == ["web"]
+    assert await reported(traffic) == {(0, 0, 0, 1)}
+    await rig.assign("web", SHOP, tasks=["t1"], idle_after_ms=1000)
+    assert (await upgrade).status == 101
+    assert await reported(traffic) == {(0, 0, 0, 1), (1, 1, 0, 1)}
+    assert await reported(traffic) == {(0, 0, 0, 1), (1, 0, 0, 1)}
+
+
+@with_rig(backends=2)
+async def test_response_times_are_counted_once_and_without_streams(rig: Rig) -> None:
+    """A slow response is in a slow bucket. WebSockets and redirects are in none, and a new route inherits nothing."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    moved = route("www.test", redirect="shop.test")
+    await rig.assign("web", SHOP, moved, tasks=["t1"])
+    slow = asyncio.create_task(rig.ask("shop.test/slow"))
+    await until(lambda: rig.waiting)
+    await asyncio.sleep(0.11)
+    rig.release.set()
+    await slow
+    await rig.ask("www.test/")
+    assert (await rig.ask("shop.test/", UPGRADE)).status == 101
+    await requests_finish(traffic)
+    requests, errors, *buckets = (await traffic.take_counts())["web"]
+    assert (requests, errors, sum(buckets), sum(buckets[: RESPONSE_BOUNDS_MS.index(250)])) == (2, 0, 1, 0)
+    assert not any((await traffic.take_counts())["web"])
+    (histogram,) = (family for family in await traffic.metrics() if family.type == "histogram")
+    exported = {each.labels["le"]: each.value for each in histogram.samples if each.labels["host"] == "shop.test"}
+    assert (exported["0.1"], exported["+Inf"]) == (0, 1)
+
+    await rig.assign("web", moved)
+    await until(lambda: not rig.targets["web"])
+    await rig.assign("next", route("next.test"), tasks=["t2"])
+    await rig.ask("next.test/")
+    await requests_finish(traffic)
+    requests, _, *buckets = (await traffic.take_counts())["next"]
+    assert (requests, sum(buckets)) == (1, 1)
+
+
+@with_rig()
+async def test_the_access_log(rig: Rig) -> None:
+    """It has no query strings, cannot be forged, and does not outgrow two files."""
+    path = rig.directory.with_name("access.log")
+
+    def logged() -> str:
+        try:
+            return path.read_text()
+        except FileNotFoundError:  # it is being rotated
+            return ""
+
+    access_log = AccessLog(path, lambda: rig.assigned, file_bytes=1500)
+    rig.ingress.observers.on_access = access_log.add
+    writer = asyncio.create_task(access_log.run())
+    rig.assigned.ingress = dispatcher.AssignedIngress(access_log=True)
+    await rig.assign("web", SHOP, tasks=["t1"], name="shop_web")
+    await rig.ask('shop.test/a"},{"b\\%0a?token=secret')
+    await rig.ask("shop.test/", {"Host": 'x" \x1b[2J \x9b'})  # HAProxy 3.0 neither parses nor logs this
+    assert (await rig.ask("shop.test/\x1b[2J")).status == 400  # not HTTP, and not logged
+    await rig.ask("shop.test/", {"Host": "x_y"})
+    await until(lambda: '"status": 200' in logged() and '"status": 400' in logged())
+    assert all(line.isascii() and line.isprintable() for line in path.read_text().split("\n"))
+    records = sorted(map(json.loads, path.read_text().splitlines()), key=lambda record: record["status"])
+    first = next(record for record in records if record["path"].startswith("/a"))
+    assert {name: first[name] for name in first.keys() - {"time", "bytes", "duration_ms"}} == {
+        "client": "127.0.0.1",
+        "method": "POST",
+        "host": "shop.test",
+        "path": '/a"},{"b\\%0a',
+        "status": 200,
+        "service": "shop_web",
+        "version": 1,
+        "task": "t1",
+    }
+    assert (records[-1]["status"], records[-1]["service"], path.stat().st_mode & 0o777) == (400, "", 0o600)
+    for number in range(4):
+        await rig.ask(f"shop.test/{str(number) * 700}")
+        await until(lambda text=str(number) * 700: text in logged())
+    assert [each.stat().st_size <= 1500 for each in path.parent.glob("access.log*")] == [True, True]
+    writer.cancel()
+
+
+@pytest.mark.long
+@with_rig()
+async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> None:
+    """Python's and BusyBox's HTTP servers queue fewer than ten connections."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.send_response(204)
+            self.end_headers()
+
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP)
+    held = [asyncio.create_task(rig.ask("shop.test/")) for _ in range(200)]
+    while await reported(traffic) != {(0, 0, 0, 200)}:  # noqa: ASYNC110 -- the rig has a deadline
+        await asyncio.sleep(0.05)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        rig._servers["t1"] = cast("asyncio.Server", SimpleNamespace(sockets=[server.socket], close=lambda: None))
+        await rig.assign("web", SHOP, tasks=["t1"])
+        statuses = Counter(response.status for response in await asyncio.gather(*held))
+        server.shutdown()
+    assert statuses == {204: 200}
+
+
+@pytest.mark.slow
+@with_rig()
+async def test_a_task_that_hangs_up_fails_its_requests(rig: Rig) -> None:
+    """HAProxy gives no status to such a request on a reused connection, nor in 2.6 to any over HTTP/2."""
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(EOFError):
+            await read_head(reader)
+
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    rig.programs["new"] = hang_up
+    await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
+    statuses = [(await http2(rig, "shop.test"))[0] for _ in range(6)]
+    await requests_finish(traffic)
+    whole, old, new = sorted(await reported(traffic))
+    assert old == (1, statuses.count(200), 0, 0)
+    assert new[1] == new[2] >= 2
+    assert whole == (0, old[1] + new[1], new[2], 0)

@@ -1,0 +1,221 @@
+"""Requests fail a release, and a canary promotes itself. A whole manager, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from unittest import mock
+
+import pytest
+
+import orch
+from orch._convergence.wait import last_progress
+from orch_manager.releases.http_errors import RequestJudge
+from orch_manager.state import task_states
+from orch_model.services.canary import awaits_promotion
+from orch_proto import objects_pb2 as objects
+from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
+from orch_rpc.errors import FailedPrecondition
+from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
+from support.simulation.idle_rig import HOST, PERIOD_S, ROUTE
+from support.simulation.reports import problems
+from support.simulation.shop_rig import ROLL_BACK, Cluster, deployed, request, shop, web_tasks
+from support.simulation.virtual_time import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the stable revision keeps serving")]
+
+CANARY = "canary {replicas: 1 promote_after_ms: 30000}"
+CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
+MONITOR = "update {monitor_ms: 20000}"
+
+
+class Site:
+    """Reports requests to each serving task. The program "bad" fails them."""
+
+    def __init__(self, cluster: Cluster, fields: str) -> None:
+        self.cluster, self._fields = cluster, fields
+        self.requests, self.failing = 10, {"bad"}
+        self.reporting = [agent.node_id for agent in cluster.agents]
+
+    @property
+    def serving(self) -> dict[str, int]:
+        return Counter(task.spec.container.env[0][2:] for task in self._tasks())
+
+    @property
+    def outcome(self) -> int:
+        return self.cluster.store.all(objects.Stack)[0].current.outcome
+
+    def _tasks(self) -> list[objects.Task]:
+        return [task for task in web_tasks(self.cluster) if task_states.is_serving(task)]
+
+    async def release(self, program: str, wait_s: float = 25) -> None:
+        await self.cluster.apply(shop(f'task {{container {{env: "V={program}"}}}} {self._fields}'))
+        await asyncio.sleep(wait_s)
+
+    async def report(self) -> None:
+        while True:
+            await asyncio.sleep(PERIOD_S)
+            report = TrafficReport(period_ms=PERIOD_S * 1000)
+            for task in self._tasks():
+                counts = RouteCounts(service_id=task.service_id, host=HOST, spec_version=task.spec_version)
+                counts.requests = self.requests
+                counts.errors = self.requests if task.spec.container.env[0][2:] in self.failing else 0
+                report.counts.append(counts)
+            for node_id in self.reporting:
+                self.cluster.manager.registry.traffic.record(node_id, report)
+
+
+def simulate(scenario: Callable[[Site], Awaitable[None]], fields: str, requests: int = 10) -> None:
+    async def whole() -> None:
+        async with deployed() as cluster:
+            site = Site(cluster, fields)
+            site.requests = requests
+            reports = asyncio.create_task(site.report())
+            try:
+                await site.release("old", 25.1)
+                await scenario(site)
+            finally:
+                reports.cancel()
+
+    run(whole())
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [CANARY, "update {delay_ms: 20000}", MONITOR + "update {parallelism: 0}", "update {monitor_ms: 100}"],
+    ids=["canary", "rolling", "monitored", "reported after the monitor period"],
+)
+def test_failing_requests_roll_a_release_back(fields: str) -> None:
+    """The wait, the history and the status agree. The errors do not count against the next attempt."""
+
+    async def scenario(site: Site) -> None:
+        await site.release("bad", 6 if fields == CANARY else 0)
+        if fields != CANARY:
+            last = await last_progress(client(site.cluster).services.wait("shop_web"))
+            assert last.outcome is not orch.Outcome.CONVERGED
+            assert "requests" in last.services[0].reason
+        await asyncio.sleep(10)
+        assert (site.serving, site.outcome) == ({"old": 3}, objects.RELEASE_OUTCOME_ROLLED_BACK)
+        assert "requests, and the stable version 0 of" in problems(site.cluster)["service/shop_web/update"].cause
+        site.failing = set()
+        await site.release("bad", 75)
+        assert (site.serving, site.outcome) == ({"bad": 3}, objects.RELEASE_OUTCOME_SUCCEEDED)
+
+    simulate(scenario, ROUTE + ROLL_BACK + fields)
+
+
+@pytest.mark.parametrize("action", ["", CONTINUE], ids=["pause", "continue"])
+def test_a_failing_canary_is_promoted_only_by_force(action: str) -> None:
+    """Time, scaling and a new leader do not make it well. Once it is forced, its errors do not stop it again."""
+
+    async def scenario(site: Site) -> None:
+        cluster = site.cluster
+        await site.release("bad", 41)
+        site.requests = 0
+        await cluster.stop()
+        await cluster.start()
+        await cluster.scale("shop_web", 4)
+        await asyncio.sleep(5)
+        assert site.serving == {"old": 3, "bad": 1}
+        assert "canary that fails requests" in problems(cluster)["service/shop_web/update"].summary
+        with pytest.raises(FailedPrecondition, match="the new version failed"):
+            await request(cluster, promote=True)
+        site.requests = 10
+        await client(cluster).services.promote("shop_web", force=True)
+        await asyncio.sleep(50)
+        assert (site.serving, site.outcome) == ({"bad": 4}, objects.RELEASE_OUTCOME_SUCCEEDED)
+
+    simulate(scenario, ROUTE + CANARY + MONITOR + action)
+
+
+def test_a_resumed_update_is_judged_by_its_new_requests() -> None:
+    """It pauses again while they fail."""
+
+    async def scenario(site: Site) -> None:
+        await site.release("bad", 10)
+        await request(site.cluster, resume=True)
+        assert site.outcome == objects.RELEASE_OUTCOME_PAUSED
+        site.failing = set()
+        await request(site.cluster, resume=True, wait_s=50)
+        assert (site.serving, problems(site.cluster)) == ({"bad": 3}, {})
+
+    simulate(scenario, ROUTE + MONITOR)
+
+
+def test_a_release_that_continues_has_still_failed() -> None:
+    """The command that the status advises brings the stable version back."""
+
+    async def scenario(site: Site) -> None:
+        await site.release("bad")
+        assert (site.serving, site.outcome) == ({"bad": 3}, objects.RELEASE_OUTCOME_FAILED)
+        last = await last_progress(client(site.cluster).services.wait("shop_web"))
+        assert last.services[0].state == "failed"
+        assert problems(site.cluster)["service/shop_web/update"].command == "orch service rollback shop_web"
+        await site.release("bad", 10)
+        assert site.outcome == objects.RELEASE_OUTCOME_FAILED, "the same file again proves nothing"
+        await site.cluster.roll_back()
+        assert (site.serving, problems(site.cluster)) == ({"old": 3}, {})
+
+    simulate(scenario, ROUTE + CONTINUE)
+
+
+@pytest.mark.parametrize("case", ["shared fault", "silent node"])
+def test_what_fails_no_release(case: str) -> None:
+    """Errors after its end do not roll it back either."""
+
+    async def scenario(site: Site) -> None:
+        if case == "shared fault":
+            site.failing = {"old", "new"}
+        else:
+            site.reporting.pop()
+        await site.release("new", 55)
+        assert site.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+        site.failing = {"new"}
+        await asyncio.sleep(15)
+        assert site.serving == {"new": 3}
+
+    simulate(scenario, ROUTE + ROLL_BACK + MONITOR)
+
+
+def test_without_requests_an_update_awaits_no_report() -> None:
+    """It ends before the next heartbeat."""
+
+    async def scenario(site: Site) -> None:
+        await site.release("bad", PERIOD_S - 1)
+        assert site.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+
+    simulate(scenario, ROUTE + "update {monitor_ms: 100 parallelism: 0}", requests=0)
+
+
+@pytest.mark.parametrize("route", [ROUTE, ""], ids=["routed", "unrouted"])
+def test_a_canary_promotes_itself_on_time(route: str) -> None:
+    """A new leader does not start the period again."""
+
+    async def scenario(site: Site) -> None:
+        await site.release("new", 16)
+        await site.cluster.stop()
+        await site.cluster.start()
+        await asyncio.sleep(10)
+        assert awaits_promotion(site.cluster.web)
+        await asyncio.sleep(15)
+        assert site.serving == {"new": 3}
+
+    simulate(scenario, route + CANARY)
+
+
+def test_a_routed_canary_waits_for_requests_and_for_a_pause() -> None:
+    """Nothing polls meanwhile. A pause by hand is not a failure, so the promotion needs no force."""
+
+    async def scenario(site: Site) -> None:
+        await site.release("new", 10)
+        with mock.patch.object(RequestJudge, "_judge") as judge:
+            await asyncio.sleep(40)
+        assert (awaits_promotion(site.cluster.web), judge.call_count) == (True, 0)
+        site.requests = 10
+        await request(site.cluster, pause=True)
+        assert site.serving == {"old": 2, "new": 1}
+        await request(site.cluster, promote=True)
+        assert site.serving == {"new": 3}
+
+    simulate(scenario, ROUTE + CANARY, requests=0)

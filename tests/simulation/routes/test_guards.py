@@ -1,0 +1,536 @@
+"""The life cycle of guards on a whole manager. See docs/decisions/0103-guards.md."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+from orch_manager.dispatcher.endpoints import header_of
+from orch_manager.dispatcher.guards import open_part
+from orch_manager.store.guards import holders, settle_guards
+from orch_manager.store.transaction import Transaction
+from orch_model.ingress.guards import assigned_guards, assigned_routes
+from orch_model.ingress.syntax import route_name
+from orch_model.labels import is_listed
+from orch_model.status.problems import ClusterProblem, find_problems
+from orch_proto import control_pb2 as control
+from orch_proto import defaults
+from orch_proto.objects_pb2 import HostGuard, Secret, Service
+from orch_proto.types_pb2 import OBJECT_KIND_SECRET
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from support.simulation.reports import problems, snapshot
+from support.simulation.route_rig import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
+
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee("access rules fail closed")]
+
+#: `World.deploy` calls its only secret "pem".
+CLOSED = "{host: a.test, passwords: pem}"
+OFFICE = "{host: a.test, allow: [10.0.0.0/8]}"
+LOGIN = "{host: a.test, login: auth.test/verify}"
+API = web("a.test/api")
+WILDCARD = "'*.x.localhost'"
+BELOW = "{host: a.x.localhost, passwords: pem}"
+
+
+def in_force(world: World) -> HostGuard:
+    """Returns the guard of a.test, which all its services and the route without a path must agree on."""
+    services = holders(world.cluster.store, "a.test")
+    first, *others = (service.guards.get("a.test", HostGuard()) for service in services)
+    assert all(other == first for other in others)
+    routes = (route for service in services if not service.is_retiring for route in service.spec.endpoint.routes)
+    assert all(route.guard == first.guard for route in routes if (route.host, route.path) == ("a.test", ""))
+    return first
+
+
+def passwords(world: World) -> str:
+    return (world.cluster.store.get(Secret, in_force(world).guard.passwords_id) or Secret()).spec.data.decode()
+
+
+def assigned(world: World) -> dict[str, str]:
+    """Returns the passwords of each route that the nodes get."""
+    store, found = world.cluster.store, {}
+    for service in store.all(Service):
+        for route in assigned_routes(service):
+            assert route_name(route) not in found
+            secret = store.get(Secret, service.guards.get(route.host, HostGuard()).guard.passwords_id) or Secret()
+            found[route_name(route).replace(".x.localhost", "")] = secret.spec.data.decode()
+    return found
+
+
+def said(response: Any) -> str:
+    return "\n".join(response.warnings)
+
+
+async def remove(world: World, name: str, kind: Any = SERVICE) -> Any:
+    return await world.call("Remove", control.RemoveRequest(kind=kind, reference=name))
+
+
+@simulated
+async def test_a_guard_lasts_as_long_as_its_host(world: World) -> None:
+    """It keeps its secret too, through a removal, a prune, and a deploy that replaces the host's only route."""
+    assert not said(await world.deploy(key="ann:one", web=web(CLOSED), api=API))
+    await world.settle()
+    assert "keeps its guard" in said(await remove(world, "shop_web"))
+    await world.settle()
+    with pytest.raises(FailedPrecondition, match="used by service shop_api"):
+        await remove(world, "shop_pem", OBJECT_KIND_SECRET)
+    assert "add the route a.test without a path" in said(await world.deploy(api=web(""), docs=web("a.test/docs")))
+    await world.settle()
+    assert passwords(world) == "ann:one"
+    await world.roll_back_stack(to=1)
+    await world.settle()
+    assert passwords(world) == "ann:one"
+    assert "a.test is now open to everyone" in said(await world.deploy(web=web("a.test"), api=API))
+    assert in_force(world) == HostGuard()
+    await world.deploy(web=web(OFFICE), api=API)
+    await world.call("RemoveStack", control.RemoveStackRequest(name="shop"))
+    await world.deploy("blog", api=API)
+    assert in_force(world) == HostGuard(), "the next owner inherits nothing"
+    await world.settle()
+    assert not world.cluster.store.all(Secret)
+
+
+@simulated
+async def test_no_rollback_changes_who_enters(world: World) -> None:
+    """New passwords restart nothing. Only an open host gets the guard of the restored version."""
+    await world.deploy(web=web("a.test", image="web:0"), api=API)
+    await world.settle()
+    await world.deploy(key="ann:one", web=web(CLOSED), api=API)
+    await world.settle()
+    tasks = world.tasks()
+    assert "new content" in str((await world.deploy(key="ann:two", web=web(CLOSED), api=API)).changes)
+    assert passwords(world) == "ann:two"
+    await world.settle()
+    assert world.tasks() == tasks
+    for version, image in ((0, "web:0"), (2, "web:1")):
+        assert said(await world.roll_back_stack(to=version)).startswith("a.test keeps its latest guard")
+        await world.settle()
+        assert (passwords(world), world.spec().task.container.image) == ("ann:two", image)
+    await world.deploy(key="ann:three", web=web(CLOSED, image="web:2"), api=API)
+    await world.settle()
+    assert "keeps its latest guard" in said(await world.roll_back())
+    await world.update(world.spec())
+    await world.settle()
+    assert passwords(world) == "ann:three"
+    await world.deploy(web=web("a.test", image="web:3"), api=API)
+    await world.settle()
+    await world.roll_back_stack()
+    assert passwords(world) == "ann:three"
+
+
+@simulated
+async def test_a_write_that_declares_nothing_opens_nothing(world: World) -> None:
+    """That holds for code that knows nothing about guards."""
+
+    def forget(transaction: Transaction) -> None:
+        for stored in transaction.all(Service):
+            service = transaction.edit(Service, stored.id)
+            service.ClearField("guards")
+            service.spec.endpoint.routes[0].ClearField("guard")
+            transaction.update(service)
+
+    await world.deploy(key="ann:one", web=web(CLOSED), api=API)
+    await world.cluster.store.update(forget, reason="test")
+    assert passwords(world) == "ann:one"
+
+
+@simulated
+async def test_a_pruned_service_follows_its_successor(world: World) -> None:
+    """It still serves, and an update of its outdated spec declares nothing."""
+    await world.deploy(web=web("a.test"))
+    await world.settle()
+    await world.deploy(key="ann:one", site=web(CLOSED, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
+    await asyncio.sleep(10)
+    await world.update(world.spec())
+    assert len(holders(world.cluster.store, "a.test")) == 2
+    assert world.spec().endpoint.routes[0].guard == in_force(world).guard, "an update may bring it back"
+    assert passwords(world) == "ann:one"
+
+
+@simulated
+async def test_single_writes_declare_guards(world: World) -> None:
+    """As those of docker stack deploy do, in any order."""
+    await world.deploy(api=API, web=web(""))
+    spec = world.spec()
+    spec.endpoint.routes.add(host="a.test", port=80, guard={"allow": ["10.0.0.0/8"]})
+    await world.update(spec)
+    docs = world.spec("shop_api")
+    docs.annotations.name, docs.endpoint.routes[0].path = "shop_docs", "/docs"
+    await world.call("Create", control.CreateRequest(spec=control.Spec(service=docs)))
+    assert in_force(world).guard.allow == ["10.0.0.0/8"]
+    spec.endpoint.routes[0].ClearField("guard")
+    assert "no longer has allow" in said(await world.update(spec))
+    assert in_force(world) == HostGuard()
+
+
+@simulated
+async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
+    """Neither to a reader's plan, nor to another team's route."""
+
+    def request(content: str) -> control.ApplyStackRequest:
+        unchecked = world.request(key="ann:one", web=web(CLOSED))
+        unchecked.spec.secrets[0].data = content.encode()
+        return unchecked
+
+    with pytest.raises(InvalidArgument, match=r"secret shop_pem cannot guard a\.test: line 2 lacks"):
+        await world.call("ApplyStack", request("ann:one\nbob"))
+    assert not world.cluster.store.all(Secret)
+    await world.deploy(key="ann:one", web=web(CLOSED))
+    await world.settle()
+    plans = {str(await world.call("PlanStack", request(guess), READER)) for guess in ("ann:one", "ann:two", "bob")}
+    assert len(plans) == 1
+    await world.allow("evil", "b.test")
+    for guard in ({"passwords": "shop_pem"}, {"passwords": "x", "passwords_id": in_force(world).guard.passwords_id}):
+        with pytest.raises((NotFound, PermissionDenied)):
+            await world.create("evil_web", {"host": "b.test", "port": 80, "guard": guard}, user=EVIL)
+
+
+@simulated
+async def test_a_login_is_bound_to_its_owner(world: World) -> None:
+    """Only a deploy binds it to another one, and says so. That is never another team."""
+
+    async def move_login(old: str, new: str) -> None:
+        await world.call("RemoveStack", control.RemoveStackRequest(name=old))
+        await world.settle()
+        await world.deploy(new, web=web("auth.test"))
+
+    deploy = partial(world.deploy, web=web(LOGIN))
+    assert "admits nobody until stack shop routes auth.test/verify" in said(await deploy())
+    await world.deploy("auth", web=web("auth.test"))
+    assert in_force(world).login_owner == "/stack shop"
+    assert said(await deploy()) == "stack auth now decides who enters a.test, instead of stack shop"
+    await move_login("auth", "auth")
+    assert not said(await deploy())
+    await world.allow("evil", "auth.test")
+    await move_login("auth", "evil")
+    assert "admits nobody" in said(await deploy())
+    assert in_force(world).login_owner == "/stack auth"
+    with pytest.raises(FailedPrecondition, match="belongs to another team"):
+        await world.deploy("blog", web=web(LOGIN.replace("a.test", "b.test")))
+
+
+@simulated
+async def test_a_login_that_lets_nobody_in_gives_a_warning(world: World) -> None:
+    """Each piece of advice ends it."""
+
+    async def deploy(login: str, **others: Any) -> str:
+        return said(await world.deploy(web=web(f"{{host: a.test, login: {login}}}"), **others))
+
+    await world.deploy("auth", web=web("auth.localhost, {host: auth.test, allow: ['::1']}"))
+    assert "serves only hosts in .localhost" in await deploy("auth.localhost/verify")
+    assert "add /verify to `public` of auth.test" in await deploy("auth.test/verify")
+    await world.deploy("auth", web=web("{host: auth.test, allow: ['::1'], public: [/verify]}"))
+    assert not await deploy("auth.test/verify")
+    assert "has no route of its own" in await deploy("a.test/typo/verify", api=API)
+    assert "add /api to `public`" in await deploy("a.test/api/verify", api=API)
+    assert not await deploy("a.test/api/verify, public: [/api]", api=API)
+    assert "give the login service the route a.test/api" in said(await remove(world, "shop_api"))
+    assert "no longer has login" in said(await world.deploy(web=web(OFFICE)))
+
+
+@simulated
+async def test_a_login_does_not_fall_to_a_shorter_path(world: World) -> None:
+    """Not even a deploy binds it there, unless that changes the login."""
+    await world.deploy(web=web(LOGIN), site=web("auth.test"), sso=web("auth.test/verify"))
+    await remove(world, "shop_sso")
+    assert "has no route of its own" in said(await world.deploy(web=web(LOGIN), site=web("auth.test")))
+    (service,) = holders(world.cluster.store, "a.test")
+    assert assigned_guards(service)["a.test"].login_route_path == "/verify"
+    assert not said(await world.deploy(web=web(LOGIN.replace("verify", "verify/2")), site=web("auth.test")))
+
+
+@simulated
+async def test_a_login_is_bound_to_a_route_that_comes_later(world: World) -> None:
+    """`docker stack deploy` creates one service after another. Another stack's route needs an update of the guard."""
+    await world.deploy(web=web(LOGIN), site=web("auth.test"))
+    spec = world.spec("shop_site")
+    spec.annotations.name, spec.endpoint.routes[0].path = "shop_sso", "/verify"
+    await world.call("Create", control.CreateRequest(spec={"service": spec}))
+    assert in_force(world).login_route_path == "/verify"
+    await remove(world, "shop_sso")
+    assert "has no route of its own" in said(await world.update(world.spec()))
+
+    await world.deploy("sso", site=web("sso.test"))
+    await world.deploy(web=web(LOGIN.replace("auth", "sso")))
+    await world.deploy("sso", site=web("sso.test, sso.test/verify"))
+    assert not in_force(world).login_route_path
+    await world.update(world.spec())
+    assert in_force(world).login_route_path == "/verify"
+
+
+@simulated
+async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
+    """It then no longer decides for the administrators."""
+    await world.deploy("shop-auth", web=web("auth.test"))
+    await world.deploy(web=web(LOGIN), api=API)
+    await world.deploy("blog", web=web(LOGIN.replace("a.test", "b.test")))
+    await world.allow("shop", "a.test", "auth.test")
+    assert in_force(world).login_owner == "shop/stack shop-auth"
+    assert not said(await world.deploy(user=SHOP, web=web(LOGIN), api=API))
+    (blog,) = holders(world.cluster.store, "b.test")
+    assert assigned_guards(blog)["b.test"].login_owner == "/stack shop-auth"
+
+
+@simulated
+async def test_a_team_cannot_fill_the_proxy_with_ranges(world: World) -> None:
+    """All its stacks count. At the limit, it can still replace a list."""
+
+    async def deploy(stack: str, hosts: int, network: int) -> None:
+        ranges = ", ".join(f"10.{network}.{number}.0/25" for number in range(256))
+        routes = ", ".join(f"{{host: {stack}{number}.a.test, allow: [{ranges}]}}" for number in range(hosts))
+        await world.deploy(stack, user=SHOP, web=web(routes))
+
+    await world.allow("shop", "*.a.test")
+    for network in (1, 2):
+        await deploy("shop", defaults.TEAM_ALLOWED_RANGES // 256, network)
+    with pytest.raises(PermissionDenied, match="ranges in allow"):
+        await deploy("shop-more", 1, 1)
+
+
+@simulated
+async def test_guards_always_fit_into_what_nodes_get(world: World) -> None:
+    """Otherwise their service would not be sent, and its hosts would fall to the open wildcard."""
+
+    def guarded(first: int, count: int) -> str:
+        return web(", ".join(BELOW.replace("a.x", f"h{first + number}.x") for number in range(count)))
+
+    deploy = partial(world.deploy, key="\n".join(f"user{number}:p" for number in range(256)), web=web(WILDCARD))
+    with pytest.raises(FailedPrecondition, match="the guards of service shop_one have"):
+        await deploy(one=guarded(0, 250))
+    await deploy(one=guarded(0, 90), two=guarded(90, 90), three=guarded(180, 90))
+    for name in ("shop_one", "shop_two", "shop_three"):
+        await remove(world, name)
+    header = header_of(world.cluster.store, world.cluster.store.find(Service, name="shop_web")[0], Counter())
+    assert len(header.guards) == 270
+
+
+@simulated
+async def test_an_old_node_gets_no_host_of_a_service_with_a_login(world: World) -> None:
+    """It would pass a forged identity on."""
+    await world.deploy(web=web(f"{LOGIN}, open.test"), sso=web("auth.test"))
+    store = world.cluster.store
+    parts = (open_part(store, header_of(store, service, Counter())) for service in store.all(Service))
+    assert [route.host for part in parts for route in part.routes] == ["auth.test"]
+
+
+@simulated
+async def test_ways_around_a_guard_are_named(world: World) -> None:
+    """A published port, another host, a host below the wildcard, and a node that is cut off."""
+    wildcard = "{host: '*.x.test', certificate: pem, allow: [10.0.0.0/8]}"
+    world.cluster.agents[1].connected = False
+    await asyncio.sleep(120)
+    guarded = web(f"{wildcard}, b.test", "ports: ['81:8080']")
+    warnings = said(await world.deploy(key=pem("*.x.test"), web=guarded, api=web("a.x.test")))
+    for text in ("not on its published ports", "but open on b.test", "a.x.test is open", "cannot reach node1"):
+        assert text in warnings
+
+
+@simulated
+async def test_a_host_that_falls_to_its_wildcard_keeps_its_guard(world: World) -> None:
+    """After a deploy and after each kind of rollback, until a deploy declares it open."""
+    failing = "deploy: {update_config: {failure_action: rollback}, placement: {constraints: [node.labels.a==b]}}"
+    only_wildcard = partial(world.deploy, web=web(WILDCARD))
+    await only_wildcard()
+    for undo in (only_wildcard, world.roll_back, world.roll_back_stack, None):
+        await world.settle()
+        await world.deploy(key="ann:one", web=web(f"{WILDCARD}, {BELOW}", "" if undo else failing, image="web:2"))
+        await asyncio.sleep(60 if undo else 700)
+        if undo:
+            assert "a.x.localhost keeps its guard" in said(await undo())
+        await world.settle()
+        assert list(world.routes()) == ["*.x.localhost"]
+        assert assigned(world) == {"*": "", "a": "ann:one"}
+        assert "now open" in said(await world.deploy(web=web(f"{WILDCARD}, a.x.localhost")))
+        assert not said(await only_wildcard())
+        assert assigned(world) == {"*": ""}
+
+
+@simulated
+async def test_a_covered_host_follows_its_wildcard(world: World) -> None:
+    """To other services and paths. It gets new passwords too, and ends with the wildcard."""
+    await world.deploy(key="ann:one", web=web(WILDCARD), admin=web(BELOW))
+    await world.settle()
+    assert "*.x.localhost still serves it" in said(await remove(world, "shop_admin"))
+    assert assigned(world) == {"*": "", "a": "ann:one"}
+    await world.deploy(key="ann:two", site=web(WILDCARD), api=web(f"'*.x.localhost/api', {CLOSED}"))
+    for _ in range(2):
+        assert assigned(world) == {"*": "", "*/api": "", "a": "ann:two", "a/api": "ann:two", "a.test": "ann:two"}
+        await world.settle()
+    await world.deploy(site=web(WILDCARD), api=web("a.x.localhost/docs"))
+    await world.settle()
+    assert assigned(world) == {"*": "", "a/docs": "ann:two"}
+    await remove(world, "shop_api")
+    await remove(world, "shop_site")
+    await world.deploy("blog", web=web(WILDCARD))
+    assert assigned(world) == {"*": ""}
+
+
+@simulated
+async def test_a_host_is_covered_while_its_only_holder_stands_by(world: World) -> None:
+    """The successor gets the route of a removed giver only in a later transaction."""
+
+    def remove_giver(transaction: Transaction) -> list[str]:
+        giver = transaction.edit(Service, transaction.find(Service, name="shop_old")[0].id)
+        giver.pending_delete = True
+        transaction.update(giver)
+        settle_guards(transaction)
+        return list(transaction.find(Service, name="shop_web")[0].covered_hosts)
+
+    deploy = partial(world.deploy, key="ann:one", web=web(WILDCARD))
+    await deploy(old=web(BELOW))
+    await world.settle()
+    await deploy(new=web(BELOW, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
+    assert await world.cluster.store.update(remove_giver, reason="test") == ["a.x.localhost"]
+    await asyncio.sleep(10)
+    assert assigned(world) == {"*": "", "a": "ann:one"}
+    assert len(holders(world.cluster.store, "a.x.localhost")) == 1
+
+
+@simulated
+async def test_a_host_that_leaves_its_wildcard_takes_the_guard_along(world: World) -> None:
+    """A rollback restores neither an open route nor old passwords below it. The same guard needs no covering."""
+    guarded = f"{{host: {WILDCARD}, passwords: pem}}"
+    await world.deploy(key="ann:one", web=web(f"{BELOW}, b.x.localhost, c.x.localhost/api"))
+    await world.settle()
+    await world.deploy(key="ann:two", web=web(guarded, image="web:2"))
+    await world.settle()
+    assert assigned(world) == {"*": "ann:two"}
+    await world.roll_back_stack()
+    await world.settle()
+    assert assigned(world) == dict.fromkeys(("a", "b", "c/api"), "ann:two")
+
+
+@simulated
+async def test_covered_hosts_cannot_pile_up(world: World) -> None:
+    """They count for their team and for their wildcard."""
+
+    async def deploy(stack: str, host: int, paths: int) -> None:
+        routes = ", ".join(f"'*.{stack}.localhost/{number}'" for number in range(paths))
+        await world.deploy(stack, web=web(routes), admin=web(OFFICE.replace("a.test", f"h{host}.{stack}.localhost")))
+
+    await world.allow("shop", "*.shop.localhost")
+    for stack, paths in (("blog", defaults.COVERING_ROUTES // 2), ("shop", defaults.TEAM_ROUTES // 4)):
+        await deploy(stack, 1, paths)
+        await deploy(stack, 2, paths)
+        with pytest.raises((FailedPrecondition, PermissionDenied), match=r"guarded hosts below it|routes in total"):
+            await deploy(stack, 3, paths)
+
+
+@simulated
+async def test_an_update_rebinds_a_login_only_if_it_changes_it(world: World) -> None:
+    """Clients send the whole spec, whatever the user has changed."""
+    await world.deploy(web=web(LOGIN))
+    await world.deploy("auth", web=web("auth.test"))
+    spec = world.spec()
+    spec.task.container.image = "web:2"
+    await world.update(spec)
+    spec.endpoint.routes[0].guard.public.append("/hooks")
+    assert "?v=2" in said(await world.update(spec))
+    assert in_force(world).login_owner == "/stack shop"
+    spec.endpoint.routes[0].guard.login += "?v=2"
+    assert "stack auth now decides" in said(await world.update(spec))
+
+
+@simulated
+async def test_a_failed_atomic_deploy_keeps_its_passwords(world: World) -> None:
+    """The restored version has no such secret, and prunes all else."""
+    await world.deploy(web=web("a.test"))
+    await world.settle()
+    request = world.request(key="ann:one", web=web(CLOSED, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
+    request.atomic_timeout_ms = 10_000
+    await world.call("ApplyStack", request)
+    await asyncio.sleep(120)
+    assert not world.spec().task.placement.constraints
+    assert passwords(world) == "ann:one"
+    assert world.cluster.store.find(Secret, name="shop_pem")
+
+
+@simulated
+async def test_a_path_returns_with_the_last_guard_of_its_host(world: World) -> None:
+    """The stack has moved to another host, and only the service without the declaration is rolled back."""
+    await world.deploy(key="ann:one", web=web(CLOSED), api=API)
+    await world.settle()
+    await world.deploy(web=web("b.test"), api=web("b.test/api", image="web:2"))
+    await world.settle()
+    assert not holders(world.cluster.store, "a.test")
+    assert "a.test keeps its guard" in said(await world.roll_back("shop_api"))
+    assert passwords(world) == "ann:one"
+
+
+@simulated
+async def test_a_guard_that_had_ended_returns_with_the_newest_passwords(world: World) -> None:
+    """The host was opened or removed in between, and the secret was pruned."""
+    for key in ("ann:one", "ann:two"):
+        await world.deploy(key=key, web=web(CLOSED))
+        await world.settle()
+    for route in ("a.test", "b.test"):
+        await world.deploy(web=web(route, image="web:2"))
+        await world.settle()
+        await world.roll_back_stack(to=1)
+        await world.settle()
+        assert passwords(world) == "ann:two"
+
+
+@simulated
+async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: World) -> None:
+    """Its secret was renamed, and it had got `allow`. A host that returns gets it even from an open version."""
+    await world.deploy(web=web("a.test"))
+    await world.settle()
+    await world.deploy(key="ann:one", web=web(CLOSED))
+    await world.settle()
+    narrowed = web("{host: a.test, passwords: new, allow: [10.0.0.0/8]}")
+    await world.deploy(key="ann:two", top="secrets: {new: {file: pem}}", web=narrowed)
+    await world.settle()
+    for route, version in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
+        await world.deploy(web=web(route, image="web:2"))
+        await world.settle()
+        assert "a.test keeps its latest guard" in said(await world.roll_back_stack(to=version))
+        await world.settle()
+        assert (passwords(world), in_force(world).guard.allow) == ("ann:two", ["10.0.0.0/8"])
+        assert is_listed(world.cluster.store.find(Secret, name="shop_new")[0])
+
+
+@simulated
+async def test_an_external_secret_does_not_return_either(world: World) -> None:
+    """The older secret still exists."""
+    for name in ("one", "two"):
+        secret = control.Spec(secret={"annotations": {"name": name}, "data": f"ann:{name}".encode()})
+        await world.call("Create", control.CreateRequest(spec=secret))
+        await world.deploy(top=f"secrets: {{pem: {{external: true, name: {name}}}}}", web=web(CLOSED))
+        await world.settle()
+    await world.deploy(web=web("a.test", image="web:2"))
+    await world.settle()
+    await world.roll_back_stack(to=1)
+    assert passwords(world) == "ann:two"
+
+
+@simulated
+async def test_a_team_learns_that_the_login_of_the_administrators_blocks_its_host(world: World) -> None:
+    """It learns nothing about that service, and other teams learn nothing at all."""
+
+    async def status() -> list[ClusterProblem]:
+        await asyncio.sleep(5)
+        assert "a.test" not in str(await world.call("ClusterInfo", control.ClusterInfoRequest(), EVIL))
+        info = await world.call("ClusterInfo", control.ClusterInfoRequest(), SHOP)
+        own = {each.id: each for each in world.cluster.store.all(Service) if each.team == "shop"}
+        return find_problems(replace(snapshot(world.cluster), info=info, services=own))
+
+    await world.allow("shop", "a.test")
+    await world.allow("evil")
+    await world.deploy("private", web=web("auth.test"))
+    await world.deploy(user=SHOP, web=web(LOGIN))
+    assert not await status()
+    await world.cluster.scale("private_web", 0)
+    (problem,) = await status()
+    assert problem.summary == "admits nobody to a.test"
+    assert "private" not in str(problem)
+    in_full = problems(world.cluster)[problem.key]
+    assert "private_web" in in_full.cause
+    assert in_full.impact == problem.impact
+    await world.call("RemoveStack", control.RemoveStackRequest(name="private"))
+    assert await status() == [problem]

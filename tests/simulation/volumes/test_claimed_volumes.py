@@ -1,0 +1,192 @@
+"""A compromised worker can list any volume. That alone gets it no data, no password and no room on other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from orch_manager.api.volume_transfers import conversions, restores
+from orch_manager.api.volume_transfers.planning import suitable_targets
+from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.backups.records import record_removal
+from orch_manager.standbys.snapshots import Origin, new_snapshot_id, unneeded
+from orch_manager.state.volume_copies import copy_on, record_created, record_found
+from orch_manager.store.tables import cluster_of
+from orch_manager.store.transaction import Transaction
+from orch_proto.backups_pb2 import SavedBackup
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Cluster, Node
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER
+from orch_rpc.errors import FailedPrecondition
+from support.simulation.backup_rig import Nodes, Rig, with_target
+from support.simulation.client_rig import client
+from support.simulation.cluster import SimulatedCluster
+from support.simulation.standby_rig import Pools, with_pools
+from support.simulation.volume_rig import database
+
+SLOTS, CLAIMED = "shop_data-{{.Task.Slot}}", "shop_data-2"
+
+
+async def claim(cluster: SimulatedCluster, volume: LocalVolume) -> None:
+    cluster.agents[1].volumes.volumes.append(volume)
+    await cluster.store.update(partial(record_found, node_id="node1", found=volume), reason="test")
+
+
+async def restore(rig: Rig, name: str, *, new_name: str = "", target: str = "") -> list[str]:
+    """Returns the nodes that have got the backup."""
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, new_name=new_name, target=target)
+    rig.repositories[f"volumes/{name}"] = [SavedBackup(id="1", time_unix_ms=1000)]
+    return await transfer(rig, request)
+
+
+async def transfer(rig: Rig, request: VolumeTransfer) -> list[str]:
+    api = rig.control.transfers
+    streams = Nodes(api.registry, api.broker)
+    outputs = streams.run(api.transfer(streams, request).run(None))
+    return [output.transferred.target async for output in outputs if output.HasField("transferred")]
+
+
+@with_target
+async def test_a_claim_that_is_not_on_record_gets_no_restore(rig: Rig) -> None:
+    """The node lists the name only when the restore asks for it. A person can still choose that node."""
+    await rig.set_target()
+    rig.cluster.agents[1].volumes.volumes.add(name="removed", is_empty=True)
+    with pytest.raises(FailedPrecondition, match="--node"):
+        await restore(rig, "removed")
+    assert await restore(rig, "removed", target="node1") == ["node1"]
+
+
+@with_target
+async def test_a_claim_of_an_empty_copy_gets_no_restore(rig: Rig) -> None:
+    """A deploy records such a copy of an external volume."""
+    await rig.set_target()
+    await claim(rig.cluster, LocalVolume(name="external", is_empty=True))
+    with pytest.raises(FailedPrecondition, match="--node"):
+        await restore(rig, "external")
+
+
+@with_target
+async def test_a_claim_of_the_new_name_gets_no_restore(rig: Rig) -> None:
+    """The node learns the name when it is asked whether that is free, and lists it from then on."""
+    await rig.set_target()
+    with patch.object(Transfer, "_holders", AsyncMock(side_effect=[[], ["node1"]])):
+        assert await restore(rig, "shop_data", new_name="trial") == ["node0"]
+
+
+@with_target
+async def test_no_conversion_confirms_a_claim(rig: Rig) -> None:
+    """The node lists the copy in the form that its policy does not ask for."""
+    await rig.protect(database(volume=SLOTS, on="node2"))
+    with patch.object(conversions, "TransferStreams", Nodes):
+        await claim(rig.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+        await asyncio.sleep(120)
+    assert not [call for node, call in rig.calls if node == "node1" and CLAIMED in str(call)]
+
+
+@with_pools
+async def test_a_claim_gets_no_standby(pools: Pools) -> None:
+    """It could fill the pool of another node, and a failover would give its data to the users. The status says why."""
+    cluster = pools.cluster
+    await pools.deploy(database(volume=SLOTS), wait_s=0)
+    await claim(cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+    await asyncio.sleep(10)
+    assert not pools.holders(CLAIMED)
+    assert f"orch volume create --node node1 {CLAIMED}" in str(await client(cluster).cluster.status())
+    await cluster.store.update(partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True), reason="test")
+    await asyncio.sleep(10)
+    assert pools.standby(CLAIMED).snapshot_id
+
+
+@with_pools
+async def test_a_claim_outdates_no_snapshot(pools: Pools) -> None:
+    """A snapshot on another node may be all that is left of the real data."""
+    await claim(pools.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+    snapshot_id = new_snapshot_id(Origin(1000, "node1"), "abcdefgh")
+    assert not unneeded(pools.cluster.store, CLAIMED, "node2", [snapshot_id])
+    confirm = partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True)
+    await pools.cluster.store.update(confirm, reason="test")
+    assert unneeded(pools.cluster.store, CLAIMED, "node2", [snapshot_id]) == [snapshot_id]
+
+
+@with_target
+async def test_a_trial_restore_keeps_to_the_constraints_of_the_original(rig: Rig) -> None:
+    """Its node gets the original's password. The leader takes no tasks here, and node1 is the least busy."""
+
+    def prepare(transaction: Transaction) -> None:
+        node = transaction.edit(Node, "node0")
+        node.spec.availability = NODE_AVAILABILITY_PAUSE
+        transaction.update(node)
+        worker = transaction.edit(Node, "node1")
+        worker.role = NODE_ROLE_WORKER
+        transaction.update(worker)
+
+    await rig.set_target()
+    await rig.cluster.store.update(prepare, reason="test")
+    assert await restore(rig, "shop_data", new_name="trial") == ["node2"]
+    assert await restore(rig, "shop_data", new_name="other", target="node1") == ["node1"]
+
+
+async def claim_before_first_start(rig: Rig) -> None:
+    """Lets node1 claim the volume of a service that may run only on node2."""
+    await rig.protect(database(replicas=0, volume="shop_new", on="node2"))
+    await claim(rig.cluster, LocalVolume(name="shop_new"))
+
+
+@with_target
+async def test_a_claim_of_a_node_that_is_down_lifts_no_constraint(rig: Rig) -> None:
+    """No replica depends on the claimed copy, so any node seems to suit its users."""
+    await claim_before_first_start(rig)
+    with patch.object(restores, "node_is_up", return_value=False):
+        assert await restore(rig, "shop_new") == ["node2"]
+
+
+@with_target
+async def test_no_drain_confirms_a_claim(rig: Rig) -> None:
+    """The next node would get the password, and the claimed data would become the latest backup."""
+    await claim_before_first_start(rig)
+    drain = VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source="node1")
+    with pytest.raises(FailedPrecondition, match="orch volume move shop_new NODE"):
+        await transfer(rig, drain)
+    move = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="shop_new", target="node2")
+    assert await transfer(rig, move) == ["node2"]
+
+
+@with_target
+async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_started(rig: Rig) -> None:
+    """No replica owns the imported data yet, so any node seems to suit it."""
+    await rig.protect(database(replicas=0, volume="shop_new", on="node2"))
+    imported = partial(record_created, volume="shop_new", node_id="node1", holds_data=True)
+    await rig.cluster.store.update(imported, reason="test")
+    assert suitable_targets(rig.cluster.store, "cannot drain", ["shop_new"], "node1") == ["node2"]
+
+
+@with_target
+async def test_a_claim_during_an_upgrade_writes_no_new_field(rig: Rig) -> None:
+    """A manager of 0.1.0 stops at the record that clears such a field again."""
+
+    def write(transaction: Transaction) -> None:
+        cluster = transaction.edit(Cluster, cluster_of(transaction).id)
+        cluster.schema_version = 1
+        transaction.update(cluster)
+        record_found(transaction, "node1", LocalVolume(name="found", is_subvolume=True))
+
+    await rig.cluster.store.update(write, reason="test")
+    copy = copy_on(rig.cluster.store, "found", "node1")
+    assert copy is not None
+    assert (copy.is_unconfirmed, copy.is_subvolume) == (False, False)
+
+
+@with_target
+async def test_a_withdrawn_claim_leaves_no_record(rig: Rig) -> None:
+    """Otherwise a worker could fill the store, with new names each time."""
+    await rig.protect(database(volume=SLOTS, on="node2"))
+    await claim(rig.cluster, LocalVolume(name=CLAIMED))
+    await asyncio.sleep(5)
+    rig.cluster.agents[1].volumes.Clear()
+    await rig.cluster.store.update(partial(record_removal, node_id="node1", volumes=[CLAIMED] * 2), reason="test")
+    await asyncio.sleep(5)
+    assert not rig.record(f"volumes/{CLAIMED}").id

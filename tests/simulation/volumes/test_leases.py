@@ -1,0 +1,477 @@
+"""The old node has stopped answering before a volume fails over by itself. See decision 108."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from orch_agent.errors import TaskFailure
+from orch_consensus.engine import Member
+from orch_consensus.errors import ConsensusError, DatastoreError
+from orch_manager.standbys.groups import StandbyGroup, group_of
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, new_copy
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import LeaseRequest
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
+from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, StackSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND
+from orch_rpc.errors import OrchError, Unavailable
+from support.simulation.cluster import stack
+from support.simulation.lease_rig import OLD, STANDBY, VOLUME, LeaseRig, leased, new_user, now_s
+from support.simulation.node_rig import running_cluster
+from support.simulation.virtual_time import run
+from support.simulation.volume_rig import database
+
+
+def simulated(scenario: Callable[[LeaseRig], Awaitable[None]]) -> Callable[[Path], None]:
+    async def whole(folder: Path) -> None:
+        async with leased(folder) as rig:
+            await scenario(rig)
+
+    def test(tmp_path: Path) -> None:
+        run(whole(tmp_path))
+
+    return test
+
+
+async def mark_down(rig: LeaseRig, node_id: str) -> None:
+    await rig.edit(Node, node_id, lambda node: setattr(node.status, "state", NODE_STATE_DOWN))
+
+
+def trouble(rig: LeaseRig) -> str:
+    return "".join(each.why for each in rig.failovers.troubles)
+
+
+@simulated
+async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(rig: LeaseRig) -> None:
+    """When the node returns, its users stay fenced, and its mark goes with the last of them."""
+    rig.cut()
+    await asyncio.sleep(55)
+    assert rig.answers()
+    await asyncio.sleep(15)
+    assert (rig.answers(), rig.copy.state) == (False, CURRENT)
+    assert "the lease of volume data has ended" in rig.users[0].tracker.status.notice
+    await asyncio.sleep(20)
+    assert rig.copy.state == DIVERGED
+    rig.connect()
+    await asyncio.sleep(20)
+    rig.users.clear()
+    await asyncio.sleep(20)
+    requests = rig.requests
+    await asyncio.sleep(60)
+    assert (rig.requests, rig.copy.is_leased) == (requests, False)
+
+
+@simulated
+async def test_a_new_leader_counts_from_its_election(rig: LeaseRig) -> None:
+    """It cannot know when its predecessor last renewed the lease."""
+    rig.cut()
+    await asyncio.sleep(70)
+    rig.elect()
+    elected_s = now_s()
+    await asyncio.sleep(90)
+    assert (rig.failed_over_s or 0) >= elected_s + 75
+
+
+@simulated
+async def test_a_leader_without_a_quorum_renews_nothing(rig: LeaseRig) -> None:
+    """The next renewal resumes the service. Health checks do not count the time between."""
+    rig.engine.has_quorum = False
+    await asyncio.sleep(65)
+    assert not rig.answers()
+    rig.engine.has_quorum = True
+    await asyncio.sleep(2)
+    tracker = rig.users[0].tracker
+    assert (rig.answers(), tracker.status.notice) == (True, "")
+    assert tracker.frozen_s() > 0
+
+
+@simulated
+async def test_a_deposed_leader_neither_renews_nor_promotes(rig: LeaseRig) -> None:
+    """Its read barrier succeeds, as that of any follower does."""
+    rig.log.term += 1
+    await asyncio.sleep(120)
+    assert (rig.answers(), rig.copy.state) == (False, CURRENT)
+
+
+@simulated
+async def test_a_late_answer_does_not_extend_the_lease(rig: LeaseRig) -> None:
+    """The node counts from when it asked."""
+    rig.delay_s = 20
+    rig.connect()
+    asked_s = now_s()
+    await asyncio.sleep(45)
+    assert rig.fences["first"] == pytest.approx(asked_s + 60, abs=0.1)
+
+
+@simulated
+async def test_a_standby_that_is_too_old_is_not_promoted(rig: LeaseRig) -> None:
+    """The time until the lease's end counts, and the node can still come back."""
+    await asyncio.sleep(250)
+    rig.cut()
+    await asyncio.sleep(100)
+    assert rig.copy.state == CURRENT
+    assert "max_loss is 5m" in trouble(rig)
+    rig.connect()
+    await asyncio.sleep(3)
+    assert (rig.answers(), trouble(rig)) == (True, "")
+
+
+@pytest.mark.long
+@simulated
+async def test_a_standby_that_is_down_is_not_promoted(rig: LeaseRig) -> None:
+    """The status says so."""
+    await mark_down(rig, STANDBY)
+    rig.cut()
+    await asyncio.sleep(100)
+    assert (rig.copy.state, trouble(rig)) == (CURRENT, "its standby is on node1, which is down")
+
+
+@pytest.mark.long
+@simulated
+async def test_renewals_resume_after_a_failed_failover(rig: LeaseRig) -> None:
+    """The reason is shown until then."""
+    rig.failure = Unavailable("cannot fail over", "the pool is full")
+    rig.cut()
+    await asyncio.sleep(100)
+    assert trouble(rig) == "the pool is full"
+    rig.connect()
+    await asyncio.sleep(30)
+    assert (rig.answers(), rig.copy.state, trouble(rig)) == (True, CURRENT, "")
+
+
+@simulated
+async def test_a_manual_failover_waits_for_a_node_that_still_asks(rig: LeaseRig) -> None:
+    """After that, its hold alone keeps the renewals away, even from another leader."""
+    async with rig.leases.end([VOLUME]):
+        assert not rig.answers()
+        await rig.edit(VolumeCopy, rig.copy.id, lambda copy: setattr(copy.hold, "is_failover", True))
+    rig.elect()
+    rig.connect()
+    await asyncio.sleep(20)
+    assert not rig.answers()
+
+
+@pytest.mark.long
+@simulated
+async def test_a_restart_of_the_daemon_may_take_minutes(rig: LeaseRig) -> None:
+    """Nothing fails over meanwhile, and the next daemon gets the lease back."""
+    await rig.node.hand_back()
+    rig.kill_daemon()
+    await mark_down(rig, OLD)
+    await asyncio.sleep(200)
+    assert (rig.answers(), rig.copy.state) == (True, CURRENT)
+    assert "may still be serving" in trouble(rig)
+    rig.start_daemon()
+    rig.connect()
+    await asyncio.sleep(3)
+    assert rig.copy.is_leased
+
+
+@simulated
+async def test_a_daemon_that_was_killed_neither_ends_nor_extends_the_lease(rig: LeaseRig) -> None:
+    """A task that it starts without a leader has the same deadline, and none if the deadline is unknown."""
+    deadline_s = rig.fences["first"]
+    rig.start_daemon()
+    rig.users.append(new_user("second"))
+    await rig.node.fence_before_start(rig.users[-1])
+    await asyncio.sleep(1)
+    assert rig.fences == {"first": deadline_s, "second": deadline_s}
+    (rig._folder / "saved").unlink()
+    rig.start_daemon()
+    await asyncio.sleep(1)
+    assert not rig.answers()
+
+
+@pytest.mark.long
+@simulated
+async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(rig: LeaseRig) -> None:
+    """A migration may take minutes, and may never get to end its pause."""
+    pause = rig.leases.paused("cannot migrate")
+    await pause.__aenter__()
+    rig.engine.has_quorum = False
+    await asyncio.sleep(300)
+    assert (rig.fences["first"], rig.copy.is_leased) == (math.inf, False)
+    rig.engine.has_quorum = True
+    rig.elect()
+    rig.connect()
+    await asyncio.sleep(3)
+    assert rig.copy.is_leased
+    await pause.__aexit__(None, None, None)
+
+
+@simulated
+async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back(rig: LeaseRig) -> None:
+    """One manager is down, and the leader's daemon is stopped. It hands over just before the quorum goes with it."""
+    async with rig.leases.paused("cannot stop"):
+        status = rig.engine.status
+        others = (Member(98, STANDBY, ""), Member(99, "node2", ""))
+        rig.engine.status = lambda: replace(status(), members=(*status().members, *others))  # type: ignore[method-assign]
+        rig.elect()
+    rig.connect()
+    await asyncio.sleep(60)  # the exit is slow
+    assert rig.fences["first"] == math.inf
+    session = rig.attach(STANDBY)
+    session.expects_restart = True
+    await asyncio.sleep(5)
+    assert rig.fences["first"] == math.inf
+    rig.attach(STANDBY)
+    await asyncio.sleep(5)
+    assert rig.copy.is_leased
+
+
+@simulated
+async def test_a_pause_waits_for_a_node_that_has_yet_to_find_the_new_leader(rig: LeaseRig) -> None:
+    """The manager that an upgrade stops may be the second in a row."""
+    rig.elect()
+    asyncio.get_running_loop().call_later(2, rig.connect)
+    async with rig.leases.paused("cannot migrate"):
+        assert rig.fences["first"] == math.inf
+
+
+@pytest.mark.long
+@simulated
+async def test_a_datastore_that_cannot_write_keeps_the_leases(rig: LeaseRig) -> None:
+    """A fence is not lifted while its record says that it exists, so a pause is refused."""
+    rig.engine.problem = DatastoreError("etcd is full", "free some space")
+    with pytest.raises(Unavailable, match="node0 did not confirm"):
+        async with rig.leases.paused("cannot migrate"):
+            pass
+    await asyncio.sleep(120)
+    assert now_s() < rig.fences["first"] < math.inf
+
+
+@pytest.mark.long
+@simulated
+async def test_the_lease_follows_the_policy_and_the_managers(rig: LeaseRig) -> None:
+    """A node without a lease sends nothing."""
+    await rig.set_policy(0)
+    await asyncio.sleep(7)
+    requests = rig.requests
+    await asyncio.sleep(60)
+    assert (rig.fences["first"], rig.copy.is_leased, rig.requests) == (math.inf, False, requests)
+    await rig.set_policy(300_000)
+    await asyncio.sleep(3)
+    assert rig.copy.is_leased
+    await rig.edit(Node, "node2", lambda node: setattr(node.spec, "desired_role", NODE_ROLE_WORKER))
+    await asyncio.sleep(7)
+    assert (rig.fences["first"], trouble(rig)) == (math.inf, "the cluster has fewer than 3 managers")
+
+
+@pytest.mark.long
+@simulated
+async def test_a_task_that_could_lift_its_fence_is_refused(rig: LeaseRig) -> None:
+    """If it runs already, for example in an old revision, the copy does not count as leased."""
+    user = new_user("second")
+    user.task.spec.container.cap_add.append("NET_ADMIN")
+    rig.users.append(user)
+    with pytest.raises(TaskFailure, match="db has cap_add NET_ADMIN"):
+        await rig.node.fence_before_start(user)
+    rig.start_daemon()
+    rig.connect()
+    await asyncio.sleep(70)
+    assert (rig.copy.is_leased, trouble(rig)) == (False, "node0 has not set up its lease")
+
+
+@simulated
+async def test_a_pod_has_one_fence(rig: LeaseRig) -> None:
+    """It is in the namespace of the first partner, even for the sharer of a sharer."""
+    for name, partner in (("second", "first"), ("third", "second")):
+        rig.users.append(new_user(name))
+        rig.users[-1].task.partner_task_id = partner
+        await rig.node.fence_before_start(rig.users[-1])
+    assert list(rig.fences) == ["first"]
+
+
+async def disturb(rig: LeaseRig) -> None:
+    """Does one thing that can race with a renewal or a failover."""
+
+    async def pause() -> None:
+        async with rig.leases.paused("cannot migrate"):
+            await asyncio.sleep(rig.rng.choice((0, 0.02, 3)))
+
+    async def restart() -> None:
+        await rig.node.hand_back()
+        rig.start_daemon()
+
+    async def start_task() -> None:
+        rig.users[1:] = [new_user(f"task{now_s()}")]
+        rig.fences[rig.users[1].task.id] = 0  # it has no process yet
+        await rig.node.fence_before_start(rig.users[1])
+        if not rig.node._until_ms:
+            rig.fences[rig.users[1].task.id] = math.inf
+
+    def set_link() -> None:
+        rig.delay_s = rig.rng.choice((0.01, 0.01, 2, 40))
+        rig.engine.has_quorum = rig.rng.random() < 0.8
+
+    steps = [rig.cut, rig.connect, rig.connect, rig.elect, rig.start_daemon, set_link, pause, restart, start_task]
+    steps += [lambda: rig.set_policy(0), lambda: rig.set_policy(10**9), lambda: rig.set_policy(10**9)]
+    with suppress(ConsensusError, Unavailable):
+        if waiting := rig.rng.choice(steps)():
+            await waiting
+
+
+@pytest.mark.guarantee("failover has no split brain")
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=pytest.mark.long)], ids=["few", "many"])
+def test_no_order_of_faults_lets_both_sides_answer(tmp_path: Path, seeds: range) -> None:
+    """Partitions, elections, restarts, pauses and changes of the policy, while a third of all outcomes are unknown."""
+
+    async def scenario(seed: int) -> bool:
+        (tmp_path / str(seed)).mkdir()
+        async with leased(tmp_path / str(seed), seed) as rig:
+            await rig.set_policy(10**9)
+            rig.engine.lost_outcomes = 0.3
+            for _ in range(40):
+                await disturb(rig)
+                await asyncio.sleep(rig.rng.choice((0, 0.005, 0.015, 0.03, 1, 6, 74, 80)))
+            return rig.copy.state == DIVERGED
+
+    outcomes = [run(scenario(seed)) for seed in seeds]
+    assert any(outcomes)
+
+
+# ---- admission ---------------------------------------------------------------------------------------
+
+
+def with_failover(*services: ServiceSpec, standby_ms: int = 60_000, max_loss_ms: int = 180_000) -> StackSpec:
+    spec = stack(*services)
+    spec.volumes.add(annotations={"name": VOLUME}, standby_ms=standby_ms, failover={"max_loss_ms": max_loss_ms})
+    return spec
+
+
+def database_with(**container: Any) -> ServiceSpec:
+    spec = database()
+    spec.task.container.MergeFrom(ContainerSpec(**container))
+    return spec
+
+
+def test_failover_is_refused_where_it_would_not_be_safe() -> None:
+    """Each refusal names its cause."""
+    socket = {"type": MOUNT_TYPE_BIND, "source": "/srv/sockets", "target": "/run/postgresql"}
+    refused = {
+        "needs a standby": with_failover(database(), standby_ms=0),
+        "at least 3m": with_failover(database(), max_loss_ms=179_000),
+        "is privileged": with_failover(database_with(privileges={"privileged": True})),
+        "has cap_add NET_ADMIN": with_failover(database_with(cap_add=["net_admin"])),
+        "privileged hook": with_failover(database_with(post_start=[{"command": ["true"], "privileged": True}])),
+        "writable bind mount /srv/sockets": with_failover(database_with(mounts=[socket])),
+    }
+
+    async def scenario() -> None:
+        cluster = await running_cluster(1, stack(), nodes=2)
+        with pytest.raises(OrchError, match="needs 3 managers"):
+            await cluster.apply(with_failover(database()))
+        await cluster.finish()
+        cluster = await running_cluster(1, stack(), nodes=3)
+        for message, spec in refused.items():
+            with pytest.raises(OrchError, match=message):
+                await cluster.apply(spec)
+        await cluster.apply(with_failover(database_with(mounts=[socket | {"read_only": True}])))
+        await cluster.finish()
+
+    run(scenario())
+
+
+async def add_slots(rig: LeaseRig, count: int, *, is_unconfirmed: bool) -> None:
+    """Adds volumes with failover on node2, which asks for no leases."""
+
+    def write(transaction: Transaction) -> None:
+        volume = Volume(id="slots", spec=transaction.all(Volume)[0].spec)
+        volume.spec.annotations.name = "db-{{.Task.Slot}}"
+        transaction.create(volume)
+        for slot in range(count):
+            copy = new_copy(f"db-{slot}", "node2")
+            copy.state, copy.is_unconfirmed = CURRENT, is_unconfirmed
+            transaction.create(copy)
+
+    await rig.store.update(write, reason="test")
+
+
+@simulated
+async def test_a_claimed_copy_gets_no_lease(rig: LeaseRig) -> None:
+    """A worker can claim thousands, and each would cost the leader's event loop time in every renewal."""
+    await add_slots(rig, 1, is_unconfirmed=True)
+    assert not (await rig.leases.answer(rig.attach("node2"), LeaseRequest())).renewed
+
+
+@simulated
+async def test_the_cost_of_unleased_copies_is_linear(rig: LeaseRig) -> None:
+    """A team can create them, and every leader would stall on them."""
+    await add_slots(rig, 100, is_unconfirmed=False)
+    with patch.object(rig.store, "find", wraps=rig.store.find) as find:
+        await asyncio.sleep(1)
+    assert 100 < find.call_count < 3000
+
+
+@simulated
+async def test_a_renewal_of_many_copies_shares_the_event_loop(rig: LeaseRig) -> None:
+    """With names full of numbers, a team's copies would block it for longer than an election timeout."""
+    await add_slots(rig, 100, is_unconfirmed=False)
+    rig.stop()
+    with patch.object(rig.store, "find", wraps=rig.store.find) as find:
+        renewal = asyncio.create_task(rig.leases.answer(rig.attach("node2"), LeaseRequest()))
+        await asyncio.sleep(0)
+        assert find.call_count < 200
+        assert len((await renewal).renewed) == 100
+        assert find.call_count < 400
+
+
+@simulated
+async def test_a_failover_searches_its_group_in_a_thread(rig: LeaseRig) -> None:
+    """A team decides how long that takes, and every leader would stall until the node returns."""
+    in_thread = []
+
+    def search(reader: StoreReader, volume: str) -> StandbyGroup:
+        in_thread.append(rig.store._view.frozen is not None)
+        return group_of(reader, volume)
+
+    with patch("orch_manager.standbys.failovers.group_of", search):
+        rig.cut()
+        await asyncio.sleep(120)
+    assert rig.failed_over_s
+    assert set(in_thread) == {True}
+
+
+@simulated
+async def test_a_renewal_during_the_search_for_the_group_prevents_the_failover(rig: LeaseRig) -> None:
+    read = rig.store.read_in_thread
+
+    async def slow_read(owner: str, function: Callable[[], object]) -> object:
+        result = await read(owner, function)
+        if isinstance(result, StandbyGroup):
+            rig.connect()
+            await asyncio.sleep(10)
+        return result
+
+    with patch.object(rig.store, "read_in_thread", slow_read):
+        rig.cut()
+        await asyncio.sleep(200)
+    assert (rig.failed_over_s, rig.answers()) == (None, True)
+
+
+@simulated
+async def test_a_pause_searches_the_copies_in_a_thread(rig: LeaseRig) -> None:
+    """Each node can claim thousands of them."""
+    with patch.object(rig.store, "read_in_thread", side_effect=LookupError), pytest.raises(LookupError):
+        await rig.leases._lift_all()
+
+
+@simulated
+async def test_a_node_gets_no_more_leases_than_it_may_report(rig: LeaseRig) -> None:
+    """Its marks survive a reboot, so the leader would refuse each of its sessions from then on."""
+    rig.cut()
+    session = rig.attach(OLD)
+    others = [f"other{number}" for number in range(defaults.FOUND_VOLUME_COPIES)]
+    for marked, renewed in ((others, []), (others[1:], [VOLUME]), ([*others[1:], VOLUME], [VOLUME])):
+        assert (await rig.leases.answer(session, LeaseRequest(marked=marked))).renewed == renewed

@@ -1,0 +1,214 @@
+"""The leader's part of moves and imports: checks, stopping and restarting users, and abandoned holds."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.archives import Import
+from orch_manager.api.volume_transfers.holds import Holds
+from orch_manager.api.volume_transfers.planning import Plan
+from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.state import task_states
+from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, forget, record_created, record_found
+from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
+from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import FailedPrecondition, PermissionDenied
+from support.simulation.cluster import MIB, SimulatedCluster
+from support.simulation.volume_rig import database, deploy, places, simulated, tasks
+
+MOVE = Plan("cannot move", ("data",), "node2", "node1", force=False)
+
+
+def holds(cluster: SimulatedCluster) -> Holds:
+    return cluster.manager.control.transfers.holds
+
+
+def states(cluster: SimulatedCluster, volume: str = "data") -> dict[str, int]:
+    return {copy.node_id: copy.state for copy in copies_of(cluster.store, volume)}
+
+
+def running(cluster: SimulatedCluster) -> list[tuple[str, str]]:
+    found = (task for task in cluster.store.all(Task) if task.status.state == task_states.RUNNING)
+    return sorted((task.service_name, task.node_id) for task in found)
+
+
+async def move(cluster: SimulatedCluster) -> None:
+    with holds(cluster).operation() as operation:
+        for step in (holds(cluster).take, holds(cluster).prepare_switch, holds(cluster).switch):
+            await step(MOVE, operation)
+            await asyncio.sleep(5)
+
+
+@simulated
+async def test_every_kind_of_user_stops_and_follows_the_data(cluster: SimulatedCluster) -> None:
+    """That needs no restart policy, uses no attempt and creates no version."""
+    job = database("job")
+    job.mode.replicated_job.total_completions = job.mode.replicated_job.max_concurrent = 1
+    for spec in (job, service := database("once")):
+        spec.ClearField("update")
+        spec.task.restart.condition = RESTART_CONDITION_NONE
+        await cluster.manager.control.objects.create(CreateRequest(spec=Spec(service=spec)))
+    await asyncio.sleep(5)
+    names = sorted(["shop_db", *(spec.annotations.name for spec in (job, service))])
+    assert running(cluster) == [(name, "node2") for name in names]
+    versions = [each.spec_version for each in cluster.store.all(Service)]
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        await asyncio.sleep(600)
+        assert not running(cluster)
+        assert "is being moved" in tasks(cluster)[0].status.message
+        await holds(cluster).prepare_switch(MOVE, operation)
+        await holds(cluster).switch(MOVE, operation)
+    await asyncio.sleep(5)
+    assert running(cluster) == [(name, "node1") for name in names]
+    assert states(cluster) == {"node1": CURRENT, "node2": SUPERSEDED}
+    assert versions == [each.spec_version for each in cluster.store.all(Service)]
+    assert not any(task.restart_count for task in cluster.store.all(Task))
+
+
+@simulated
+async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> None:
+    """What the target may have received by then is superseded, and a second move has to wait for the first."""
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        with holds(cluster).operation() as other, pytest.raises(FailedPrecondition, match="is being moved"):
+            await holds(cluster).take(MOVE, other)
+        await holds(cluster).prepare_switch(MOVE, operation)
+    await cluster.converge(within_s=5)
+    assert places(cluster) == ["node2"]
+    assert states(cluster) == {"node1": SUPERSEDED, "node2": CURRENT}
+
+
+@simulated
+async def test_a_new_leader_releases_the_holds_of_the_old_one(cluster: SimulatedCluster) -> None:
+    """The users start again without a command, an unfinished import leaves no record, and a late switch fails."""
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        await holds(cluster).take(Plan("cannot import", ("new",), "node0", "node0", force=False), operation)
+        await cluster.stop()
+        await cluster.start()
+        await cluster.converge(within_s=10)
+        with pytest.raises(FailedPrecondition, match="the leader has changed"):
+            await holds(cluster).switch(MOVE, operation)
+    assert places(cluster) == ["node2"]
+    assert not states(cluster, "new")
+
+
+@simulated
+async def test_an_import_is_refused_if_the_data_has_left_during_the_upload(cluster: SimulatedCluster) -> None:
+    """It would otherwise succeed with a copy that nothing uses. The same holds if the volume was new."""
+    await move(cluster)
+    for node in ("node2", "node0"):
+        with holds(cluster).operation() as operation, pytest.raises(FailedPrecondition, match="repeat the command"):
+            await holds(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+
+
+@simulated
+async def test_the_disk_of_a_current_copy_does_not_call_it_superseded(cluster: SimulatedCluster) -> None:
+    """Such a note would cost the users their data when the host joins again as a new node."""
+    old, new = (cluster.agents[number].volumes.volumes.add(name="data") for number in (2, 1))
+    await move(cluster)
+    assert (old.superseded_below, new.superseded_below) == (1, 0)
+    await cluster.store.update(lambda tx: forget(tx, "node1", ["data"]), reason="remove")
+    await cluster.store.update(lambda tx: record_created(tx, "data", "node2", holds_data=True), reason="create")
+    await asyncio.sleep(5)
+    assert not old.superseded_below
+
+
+@simulated
+async def test_a_task_that_may_run_anywhere_follows_a_move(cluster: SimulatedCluster) -> None:
+    """`x-orch.volume: any` does not undo what the user has asked for, whether the move succeeds or fails."""
+    spec = database()
+    spec.task.placement.ignore_volume_location = True
+    await deploy(cluster, spec)
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        await asyncio.sleep(5)
+    await asyncio.sleep(5)
+    assert running(cluster) == [("shop_db", "node2")]
+    await move(cluster)
+    assert running(cluster) == [("shop_db", "node1")]
+
+
+@simulated
+async def test_a_move_lets_a_polling_proxy_notice(cluster: SimulatedCluster) -> None:
+    """As in an update, the task keeps serving only if the proxy has another one to turn to."""
+    spec = database(replicas=2)
+    spec.annotations.labels["traefik.enable"] = "true"
+    await deploy(cluster, spec)
+    assert places(cluster) == ["node2", "node0"]
+    with holds(cluster).operation() as operation:
+        for node, awaits_proxy in (("node2", True), ("node0", False)):
+            ((old, _),) = await holds(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+            assert (cluster.store.get(Task, old.id) or old).awaits_proxy == awaits_proxy
+
+
+@simulated
+async def test_the_users_must_fit_on_the_target(cluster: SimulatedCluster) -> None:
+    """Constraints count even while the service is scaled to 0, and reservations while it runs."""
+    await deploy(cluster, database(replicas=0, on="node2"))
+    with pytest.raises(FailedPrecondition, match=r"shop_db cannot run on node1.*node.id==node2"):
+        planning.check_target(cluster.store, MOVE)
+    large, other = database(), database("other", volume="other", on="node1")
+    for spec in (large, other):
+        spec.task.resources.reservations.memory_bytes = 600 * MIB
+    await deploy(cluster, large, other)
+    with pytest.raises(FailedPrecondition, match="insufficient memory"):
+        planning.check_target(cluster.store, MOVE)
+    assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node2") == ["node0"]
+
+
+@simulated
+async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) -> None:
+    """That includes those of the other users of these volumes, but not the copies of a global service."""
+    both, archiver, agent = database(), database("archiver", volume="wal"), database("agent", volume="state")
+    both.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
+    archiver.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="old", target="/old")
+    getattr(agent.mode, "global").SetInParent()
+    await deploy(cluster, both)
+    await deploy(cluster, both, archiver, agent)
+    assert planning.with_companions(cluster.store, "data", "node2") == ("data", "wal", "old")
+    assert planning.movable_volumes(cluster.store, "node2") == ["data", "old", "wal"]
+
+
+@simulated
+async def test_a_deployer_reaches_only_the_teams_volumes(cluster: SimulatedCluster) -> None:
+    """Nor does a transfer of one stop an administrator's task that uses it."""
+    await cluster.set_team("data")
+    deployer = Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, "data")
+    planning.check_access(cluster.store, deployer, VolumeTransfer.KIND_EXPORT, ["data"], "node2")
+    for verb, volume in (("import", "data"), ("move", "data"), ("import", "other"), ("export", "other")):
+        with pytest.raises(PermissionDenied, match="does not belong to team data"):
+            planning.check_access(
+                cluster.store, deployer, VolumeTransfer.Kind.Value(f"KIND_{verb.upper()}"), [volume], "node2"
+            )
+
+
+@simulated
+async def test_a_node_cannot_attract_the_backup_of_a_service_that_excludes_it(cluster: SimulatedCluster) -> None:
+    """It only has to report a copy. An import goes there only if the user names the node."""
+    await cluster.store.update(lambda write: record_found(write, "node1", LocalVolume(name="vault")), reason="test")
+    await deploy(cluster, database(replicas=0), database("vault", volume="vault", replicas=0, on="node0"))
+    api = cluster.manager.control.transfers
+    transfer = Import(api._parts, TransferStreams(api.registry, api.broker), VolumeTransfer(name="vault"))
+    with pytest.raises(FailedPrecondition, match="where shop_vault may not run"):
+        await transfer._plan_import("", "")
+    transfer._request.target = "node1"
+    assert (await transfer._plan_import("", "node1")).target == "node1"
+
+
+@simulated
+async def test_the_search_for_companions_ends_at_what_a_node_can_move(cluster: SimulatedCluster) -> None:
+    """Its cost would otherwise grow with the square of the mounts, in a thread that nobody can cancel."""
+    many = database()
+    for number in range(20):
+        many.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"part{number}", target=f"/part{number}")
+    await deploy(cluster, many)
+    with pytest.raises(FailedPrecondition, match="more than 16 volumes"):
+        planning.with_companions(cluster.store, "data", "node2")

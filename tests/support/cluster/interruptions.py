@@ -1,0 +1,19 @@
+"""Finds the moments at which tests interrupt a backup or a standby."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from orch_playground.processes import ProcessId
+from support.cluster.playground_driver import Playground, command_line
+
+
+def programs(cluster: Playground, node: int, argument: str) -> list[ProcessId]:
+    return [each for each in cluster.processes(node) if argument in command_line(each.pid)]
+
+
+def is_frozen(pid: int) -> bool:
+    groups = dict(line.split(":", 2)[1:] for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines())
+    if "freezer" in groups:
+        return Path(f"/sys/fs/cgroup/freezer{groups['freezer']}/freezer.state").read_text() == "FROZEN\n"
+    return "frozen 1" in Path(f"/sys/fs/cgroup{groups['']}/cgroup.events").read_text()

@@ -1,0 +1,134 @@
+"""Hosts with orch 0.1.0 from Git's history, which `orch node upgrade` can upgrade to this tree.
+
+Each node has its own installation. Scripts stand in for ssh and for deploy/install.sh; tests/e2e/guest/ runs the real
+ones.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+
+from orch_cli.hosts import facts
+from support.cluster.playground_driver import ORCH, Playground, Result
+from support.paths import ROOT
+
+OLD_VERSION, OLD_COMMIT = "0.1.0", "bb1a330b"
+#: For tests that upgrade this tree to itself.
+NEXT_VERSION = "999.0.0"
+_FOLDERS = ("agent", "cli", "client", "common", "gateway", "manager", "proto")
+
+#: Runs the scripts for a host in a local shell, with that host's paths.
+_SSH = f"""\
+#!{sys.executable}
+import os, re, subprocess, sys
+home = os.path.join(os.path.dirname(sys.argv[0]), sys.argv[-2])
+paths = {{
+    {facts.ORCH!r}: home + "/orch",
+    "^.*/deploy/install.sh": f"{{home}}/install {{os.getppid()}}",
+    "/opt/orch-installer": home + "/unpacked",
+    "(?<=9<)/root|/run/systemd/system": home,
+}}
+with subprocess.Popen(["sh"], stdin=subprocess.PIPE, text=True, bufsize=1) as shell:
+    for line in sys.stdin:
+        for real, ours in paths.items():
+            line = re.sub(real, ours, line)
+        assert "/opt/orch" not in line, line
+        shell.stdin.write(line)
+"""
+#: $1 is the process of `orch node upgrade`.
+_INSTALL = """\
+#!/bin/sh -e
+[ "$FAIL_ON" != {name} ] || {{ echo no space left; exit 1; }}
+echo '{paths}' > {paths_file}
+{orch} playground kill --name {playground} {name} --part orchd --signal TERM
+while grep -qs '{home}/bin/[o]rchd' /proc/[0-9]*/cmdline; do sleep 0.1; done
+[ -z "$INTERRUPT" ] || kill -KILL $1
+{orch} playground start --name {playground} {name}
+"""
+
+
+class OldHosts:
+    """The installations of a playground's nodes. `orch` is the old command, and starts each node from its own."""
+
+    def __init__(self, playground: Playground) -> None:
+        self._playground = playground
+        self._directory = playground.folder / "hosts"
+        tree = _unpack_release(playground.folder / "release")
+        laptop = self._directory / "laptop"
+        _install(laptop, tree)
+        self.orch, self.python = laptop / "bin/orch", laptop / "bin/python"
+        _script(laptop / "bin/orchd", f'#!/bin/sh\nexec {self._directory}/"$(hostname)"/bin/orchd "$@"')
+        _script(self._directory / "ssh", _SSH)
+        for node in playground.nodes:
+            home = self._directory / node.hostname
+            installer = _INSTALL.format(
+                name=node.hostname,
+                home=home,
+                paths=_import_paths(ROOT),
+                paths_file=_install(home, tree),
+                orch=self.orch,
+                playground=playground.name,
+            )
+            _script(home / "install", installer)
+            _script(home / "orch", f'#!/bin/sh\nexec {home}/bin/orch --host unix://{node.manager_socket} "$@"')
+
+    def upgrade(self, *options: str, interrupt: bool = False, fail_on: str = "") -> Result:
+        """Runs `orch node upgrade`.
+
+        Args:
+            options: more options of the command.
+            interrupt: kills the command while the daemon of its first node is stopped.
+            fail_on: the node whose installer fails.
+        """
+        path = f"{self._directory}:{os.environ['PATH']}"
+        env = {"PATH": path, "INTERRUPT": "yes" if interrupt else "", "FAIL_ON": fail_on}
+        destinations = [f"--ssh={node.hostname}={node.hostname}" for node in self._playground.nodes]
+        return self._playground.orch("node", "upgrade", *options, *destinations, env=env, ok=False, limit_s=150)
+
+
+def old_python(folder: Path) -> str:
+    """Installs the old release in a folder, and returns an interpreter that imports it."""
+    _install(folder / "venv", _unpack_release(folder / "release"))
+    return str(folder / "venv/bin/python")
+
+
+def _unpack_release(tree: Path) -> Path:
+    # The checkout may belong to the user who ran sudo.
+    git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
+    try:
+        archive = subprocess.run([*git, "archive", OLD_COMMIT, *_FOLDERS], capture_output=True, check=True).stdout
+    except (FileNotFoundError, subprocess.CalledProcessError) as error:
+        reason = f"orch {OLD_VERSION} comes from Git's history (git fetch --unshallow): {error}"
+        if os.environ.get("CI") == "true":
+            pytest.fail(reason)
+        pytest.skip(reason)
+    tree.mkdir()
+    subprocess.run(["tar", "-xC", tree], input=archive, check=True)
+    subprocess.run([sys.executable, "-m", "compileall", "-qq", tree], check=True)
+    return tree
+
+
+def _install(home: Path, tree: Path) -> Path:
+    """Creates an environment with a tree of orch and the tests' dependencies. Returns the file that names the tree."""
+    venv.create(home, symlinks=True)
+    for name in ("orch", "orchd"):
+        _script(home / "bin" / name, f"#!{home}/bin/python\n{ORCH.with_name(name).read_text()}")
+    paths_file = next(home.glob("lib/*/site-packages")) / "orch.pth"
+    paths_file.write_text(_import_paths(tree))
+    return paths_file
+
+
+def _import_paths(tree: Path) -> str:
+    return "\n".join([*(str(tree / folder) for folder in _FOLDERS), sysconfig.get_path("purelib")])
+
+
+def _script(path: Path, text: str) -> None:
+    path.write_text(text)
+    path.chmod(0o755)

@@ -1,0 +1,215 @@
+"""Virtual Debian hosts that boot with systemd and cgroup v2, on a network that has no route to the outside.
+
+The kernel is User Mode Linux (``build-kernel.sh``), so no KVM is needed. The disk comes from ``make-disk.sh``. Both are
+built at first use and cached. The hosts install packages through ``package_proxy.py``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import shlex
+import signal
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from pip._internal.models.index import PyPI
+
+from support.cluster.playground_driver import wait_for
+from support.guest import machine
+from support.guest.package_proxy import PackageProxy
+from support.paths import ROOT
+from support.process_state import in_network_namespace
+
+_HERE = Path(__file__).resolve().parent
+_SUBNET = "172.31.25"
+_GATEWAY = f"{_SUBNET}.1"
+_PROXY_PORT = 3128
+_BOOT_TIMEOUT_S = 300
+_CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
+
+
+def base_image(release: str) -> Path:
+    """Returns the output directory of ``make-disk.sh`` for a Debian release, running the script if necessary."""
+    script = _HERE / "make-disk.sh"
+    directory = machine.CACHE / f"{release}-{hashlib.sha256(script.read_bytes()).hexdigest()[:12]}"
+    if not directory.exists():
+        subprocess.run([script, release, directory], check=True)
+    return directory
+
+
+@dataclass
+class Host:
+    """One virtual host. Its disk survives reboots and power cuts."""
+
+    number: int
+    #: The network namespace of the switch. Clients reach the host from there.
+    namespace: Path
+    #: The result of `base_image`.
+    image: Path
+    #: Holds the disk and the console log.
+    directory: Path
+    _kernel: subprocess.Popen[bytes] | None = None
+
+    @property
+    def name(self) -> str:
+        return f"node{self.number}"
+
+    @property
+    def address(self) -> str:
+        return f"{_SUBNET}.{10 + self.number}"
+
+    def power_on(self) -> None:
+        """Starts the kernel and returns at once; see `wait_for_boot`."""
+        # Each system call switches between two processes of this machine, which is cheaper on one CPU.
+        cpus = sorted(os.sched_getaffinity(0))
+        with (self.directory / f"{self.name}.console").open("ab") as console:
+            self._kernel = subprocess.Popen(
+                [
+                    "taskset", "--cpu-list", str(cpus[self.number % len(cpus)]),
+                    "nsenter", f"--net={self.namespace}", machine.kernel(), "mem=1500M", f"uml_dir={self.directory}",
+                    f"ubd0={self.directory}/{self.name}.cow,{self.image}/disk.img", "root=/dev/ubda", "rw",
+                    f"eth0=tuntap,tap{self.number},02:00:00:00:25:{self.number:02x}", "net.ifnames=0",
+                    f"ip={self.address}::{_GATEWAY}:255.255.255.0:{self.name}:eth0:off",
+                    f"systemd.hostname={self.name}", "con=null", "con0=null,fd:1",
+                ],
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
+                env=os.environ | {"TMPDIR": "/dev/shm"},
+                start_new_session=True,
+            )  # fmt: skip
+
+    def power_off(self) -> None:
+        """Cuts the power: data in the host's page cache is lost."""
+        if self._kernel is not None:
+            os.killpg(self._kernel.pid, signal.SIGKILL)
+            self._kernel.wait()
+            self._kernel = None
+
+    def wait_for_boot(self, previous_boot_id: str = "") -> None:
+        """Waits until the host answers over SSH with a new boot ID."""
+        label = f"{self.name} boots (see {self.directory}/{self.name}.console)"
+        wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, label, _BOOT_TIMEOUT_S)
+
+    def reboot(self) -> None:
+        """Reboots through systemd and waits until the host is back."""
+        previous = self._boot_id()
+        self.run("systemctl reboot", check=False)
+        self.wait_for_boot(previous)
+
+    def run(self, command: str, *, stdin: bytes = b"", check: bool = True, timeout_s: float = 900) -> str:
+        """Runs a shell command as root in root's home, and returns its standard output.
+
+        Raises:
+            AssertionError: `check` is set and the command failed.
+        """
+        result = subprocess.run(
+            [
+                "nsenter", f"--net={self.namespace}", "ssh", "-F", "none", "-i", self.image / "key",
+                "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null", "-oLogLevel=ERROR", "-oBatchMode=yes",
+                "-oConnectTimeout=30", "-oServerAliveInterval=5", "-oServerAliveCountMax=24",
+                f"root@{self.address}", command,
+            ],
+            input=stdin,
+            capture_output=True,
+            timeout=timeout_s,
+            check=False,
+        )  # fmt: skip
+        output, errors = (stream.decode(errors="replace") for stream in (result.stdout, result.stderr))
+        assert not check or result.returncode == 0, f"{self.name}: {command} failed:\n{output[-4000:]}{errors[-4000:]}"
+        return output
+
+    def write(self, path: str, text: str) -> None:
+        """Creates or replaces a file."""
+        self.run(f"cat >{shlex.quote(path)}", stdin=text.encode())
+
+    def check_out(self, commit: str = "HEAD") -> None:
+        """Replaces /root/orch with a commit of this repository."""
+        archive = subprocess.check_output(["git", "archive", "--prefix=orch/", commit], cwd=ROOT)
+        self.run("rm -rf orch && tar x", stdin=archive)
+
+    def _boot_id(self) -> str:
+        return self.run("cat /proc/sys/kernel/random/boot_id", check=False)
+
+
+@contextlib.contextmanager
+def booted(
+    count: int, directory: Path, release: str = "bookworm", prepare: Callable[[Host], object] | None = None
+) -> Iterator[list[Host]]:
+    """Boots fresh hosts on one switch, and removes them afterwards. Their console logs stay in `directory`.
+
+    `prepare` runs on the first host only. All hosts then boot from copies of its disk, which saves installations.
+    """
+    subprocess.run([_HERE / "build-kernel.sh"], check=True)
+    image = base_image(release)
+    with _switch(count) as namespace, _package_proxy(namespace, image), contextlib.ExitStack() as cleanup:
+        hosts = [Host(number, namespace, image, directory) for number in range(1, count + 1)]
+        for host in hosts:
+            cleanup.callback((directory / f"{host.name}.cow").unlink, missing_ok=True)
+            cleanup.callback(host.power_off)
+        if prepare is not None:
+            _clone_prepared(hosts[0], hosts[1:], prepare)
+        for host in hosts:
+            host.power_on()
+        for host in hosts:
+            host.wait_for_boot()
+            _configure(host)
+        yield hosts
+
+
+def _clone_prepared(template: Host, clones: list[Host], prepare: Callable[[Host], object]) -> None:
+    template.power_on()
+    template.wait_for_boot()
+    _configure(template)
+    prepare(template)
+    template.run(": >/etc/machine-id && rm -f /etc/hostname /var/lib/dbus/machine-id && sync")
+    template.power_off()
+    for clone in clones:
+        disks = [host.directory / f"{host.name}.cow" for host in (template, clone)]
+        subprocess.run(["cp", "--sparse=always", *disks], check=True)
+
+
+@contextlib.contextmanager
+def _switch(ports: int) -> Iterator[Path]:
+    name = f"orch-hosts-{os.getpid()}"
+    commands = ["link set lo up", "link add switch up type bridge", f"address add {_GATEWAY}/24 dev switch"]
+    for number in range(1, ports + 1):
+        commands += [f"tuntap add tap{number} mode tap", f"link set tap{number} master switch up"]
+    subprocess.run(["ip", "netns", "add", name], check=True)
+    try:
+        subprocess.run(["ip", "-n", name, "-batch", "-"], input="\n".join(commands), text=True, check=True)
+        yield Path("/run/netns", name)
+    finally:
+        subprocess.run(["ip", "netns", "delete", name], check=True)
+
+
+@contextlib.contextmanager
+def _package_proxy(namespace: Path, image: Path) -> Iterator[None]:
+    mirrors = re.findall(r"//([^/]+)", (image / "sources.list").read_text())
+    registries = {*mirrors, PyPI.netloc, PyPI.file_storage_domain}
+    with in_network_namespace(namespace, lambda: PackageProxy((_GATEWAY, _PROXY_PORT), registries)) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        try:
+            yield
+        finally:
+            proxy.shutdown()
+
+
+def _configure(host: Host) -> None:
+    """Writes the host name as Debian's installer does, points apt and pip at the proxy, and turns ACME off."""
+    proxy = f"http://{_GATEWAY}:{_PROXY_PORT}"
+    host.write("/etc/apt/apt.conf.d/90proxy", f'Acquire::http {{ Proxy "{proxy}"; Pipeline-Depth 0; }};\n')
+    host.write("/etc/pip-ca.crt", _CA_BUNDLE.read_text())
+    host.write("/etc/pip.conf", f"[global]\ncert = /etc/pip-ca.crt\nproxy = {proxy}\n")
+    host.run("mkdir -p /etc/systemd/system.conf.d")
+    host.write("/etc/systemd/system.conf.d/acme.conf", "[Manager]\nDefaultEnvironment=ORCH_ACME_DIRECTORY=off\n")
+    host.run("systemctl set-environment ORCH_ACME_DIRECTORY=off")  # until the next boot
+    # These hosts boot without an initramfs, and rebuilding it after a package installation takes minutes.
+    host.run("sed -i s/=yes/=no/ /etc/initramfs-tools/update-initramfs.conf", check=False)
+    host.run(f"echo {host.name} >/etc/hostname && echo 127.0.1.1 {host.name} >>/etc/hosts && sync")

@@ -1,0 +1,93 @@
+"""Installs orch on virtual hosts, and runs a small site on them."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+from support.cluster.playground_driver import wait_for
+from support.guest.hosts import Host
+
+LIMIT_S = 300
+INSTALL = "umask 027 && chmod -R o-rwx orch && orch/deploy/install.sh"
+DOCKERFILE = """\
+FROM scratch
+COPY busybox /bin/busybox
+RUN ["/bin/busybox", "sh", "-c", "/bin/busybox --install -s /bin; echo hello >/index.html"]
+"""
+WEB = """\
+services:
+  web:
+    image: box:1
+    init: true
+    command: [httpd, -f, -p, "80", -h, /]
+    ports: ["8080:80"]
+    x-orch: {routes: [site.test]}
+    deploy: {mode: global, resources: {limits: {memory: 64M}}}
+"""
+
+
+def start_site(host: Host, busybox: Path) -> None:
+    host.check_out()
+    host.run(INSTALL)
+    host.run("orch cluster init")
+    _wait_for_nodes(host, "Ready")
+    build_box(host, busybox)
+    host.write("web.yml", WEB)
+    host.run("orch deploy --name site web.yml")
+    _wait_for_site(host)
+
+
+def build_box(host: Host, busybox: Path) -> None:
+    host.run("mkdir box && cat >box/busybox && chmod 755 box/busybox", stdin=busybox.read_bytes())
+    host.write("box/Dockerfile", DOCKERFILE)
+    host.run("orch build -t box:1 box")
+
+
+def form_cluster(hosts: list[Host]) -> None:
+    """Starts the daemons of three hosts, and makes each a manager."""
+    for host in hosts:
+        host.run("systemctl enable --now orchd")
+    first, *others = hosts
+    # On these slow hosts, init and join may stop waiting before the manager is up. The node carries on regardless.
+    first.run("orch cluster init", check=False)
+    token = wait_for(lambda: first.run("orch cluster token --quiet manager", check=False), "a join token", LIMIT_S)
+    for host in others:
+        host.run(f"orch cluster join --token {token.strip()} {first.address}", check=False)
+    wait_for(lambda: has_three_managers(first), "three managers", LIMIT_S)
+
+
+def has_three_managers(host: Host) -> bool:
+    return len(re.findall(r"Ready +Active +(?:Leader|Reachable)", host.run("orch node ls", check=False))) == 3
+
+
+def assert_only_data_is_left(host: Host) -> None:
+    state = host.run(
+        "ps -eo args; cat /proc/mounts /etc/passwd /etc/group; ip link; nft list tables; systemctl --all; "
+        "find /sys/fs/cgroup -type d; find /etc /opt /run /tmp /usr/local; true"
+    )
+    names = ("orch", "orn-", "httpd", "haproxy -", "bin/docker", "docker.sock")
+    assert [line for line in state.splitlines() if any(name in line for name in names)] == []
+    host.run("test -d /var/lib/orch/volumes")
+
+
+def _wait_for_nodes(manager: Host, *statuses: str) -> None:
+    command = "orch node ls --format '{{.Status}}'"
+    wait_for(lambda: tuple(manager.run(command, check=False).split()) == statuses, f"nodes are {statuses}", LIMIT_S)
+
+
+def _wait_for_site(*hosts: Host) -> None:
+    """Waits until each host runs a web server and answers a client outside the cluster. The first is the manager."""
+
+    def serves(host: Host) -> bool:
+        # Several connections, so that the balancer also picks the other host's task.
+        curl = ["curl", "--silent", "--noproxy", "*", "--max-time", "10", *[f"http://{host.address}:8080/"] * 6]
+        curl += ["--insecure", "--resolve", f"site.test:443:{host.address}", *["https://site.test/"] * 2]
+        pages = subprocess.run(["nsenter", f"--net={host.namespace}", *curl], capture_output=True, check=False).stdout
+        return pages == b"hello\n" * 8
+
+    for host in hosts:
+        host.run("until pgrep httpd; do sleep 1; done", timeout_s=LIMIT_S)
+    _wait_for_nodes(hosts[0], *["Ready"] * len(hosts))
+    wait_for(lambda: all(map(serves, hosts)), "the published port and the route answer on every host", LIMIT_S)

@@ -1,0 +1,49 @@
+"""Users of a playground, each with a context in the playground's folder, and their pages."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from support.cluster.playground_driver import ORCH, Playground
+
+
+def environment(playground: Playground, user: str) -> dict[str, str]:
+    """Returns the variables that make `orch` act as a user."""
+    return {"XDG_CONFIG_HOME": str(playground.folder), "ORCH_HOST": user}
+
+
+def add_user(playground: Playground, user: str, *options: str) -> None:
+    """Creates a user with the options of `orch cluster user add`, and imports the context."""
+    context = playground.orch("cluster", "user", "add", user, *options, "--output", "-").stdout
+    playground.orch("context", "import", user, "-", stdin=context, env={"XDG_CONFIG_HOME": str(playground.folder)})
+
+
+@dataclass(frozen=True)
+class LocalPage:
+    """A running `orch ui --local`."""
+
+    process: subprocess.Popen[str]
+    #: Signs the user in, once.
+    address: str
+
+
+@contextmanager
+def local_page(playground: Playground, user: str) -> Iterator[LocalPage]:
+    """Serves the page with a user's context."""
+    command = [ORCH, "ui", "--local", "--no-browser"]
+    env = os.environ | environment(playground, user)
+    with (
+        (playground.folder / f"{user}.log").open("w+") as log,
+        subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=log, text=True) as process,
+    ):
+        try:
+            assert process.stdout is not None
+            yield LocalPage(process, process.stdout.readline().strip())
+        finally:
+            process.kill()
+            log.seek(0)
+            print(*(line for line in log if not line.startswith(("This ", "To ", "If ", "  ssh"))), sep="", end="")

@@ -1,0 +1,90 @@
+"""What a sharer needs from its partner before it starts."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from orch_agent.errors import TaskFailure
+from orch_agent.task import controller
+from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.pods import PodLink, PodLinks
+from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.setup import partner
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_RUNNING, TASK_STATE_STARTING, TaskStatus
+from support.agent.scripted import TaskHarness, make_harness, play
+
+
+def _interrupted_start(directory: Path) -> tuple[PodLink, TaskHarness]:
+    """Returns a partner and its sharer as an agent adopts them whose predecessor died while it started the sharer."""
+    pods, starting = PodLinks(), TaskStatus(state=TASK_STATE_STARTING)
+    link = PodLink.of(Task(id="vpn", desired_state=TASK_STATE_RUNNING), starting, pods, has_container=True)
+    sharer = Task(id="app", desired_state=TASK_STATE_RUNNING, partner_task_id="vpn")
+    TaskRecords(directory).write_task(sharer, TaskDependencies())
+    return link, make_harness(directory, record=TaskRecord(sharer, starting, TaskDependencies()), pods=pods)
+
+
+def test_an_interrupted_start_waits_for_the_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restarted agent starts no sharer without its partner's name servers and lasting tunnels."""
+    joined = []
+    monkeypatch.setattr(controller, "join_partner", lambda *arguments: joined.append(arguments[-1]))
+
+    async def scenario() -> None:
+        link, harness = _interrupted_start(tmp_path)
+        running = asyncio.create_task(harness.controller.run())
+        await asyncio.sleep(0)
+        assert harness.runtime.runs == 0
+        link.up(42, lambda: None)
+        await harness.until(TASK_STATE_RUNNING)
+        assert (joined, harness.runtime.runs) == ([42], 1)
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
+
+
+def test_a_sharer_does_not_start_beside_a_stopping_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The partner may become unhealthy, and lose its tunnel, during the last steps before the sharer's start."""
+
+    async def scenario() -> None:
+        link, harness = _interrupted_start(tmp_path)
+        link.up(42, lambda: None)
+        loop = asyncio.get_running_loop()
+
+        def join(*_: object) -> None:
+            loop.call_soon_threadsafe(link.close)
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()  # waits until it has closed
+
+        monkeypatch.setattr(controller, "join_partner", join)
+        await harness.controller.run()
+        assert (harness.controller.status.state, harness.runtime.runs) == (TASK_STATE_FAILED, 0)
+        assert not link.running
+
+    play(scenario)
+
+
+@pytest.mark.needs("root")
+@pytest.mark.skipif(not os.access("/dev/net/tun", os.R_OK), reason="it needs /dev/net/tun")
+def test_a_sharer_does_not_start_beside_a_tunnel_that_would_vanish(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A sandbox may deny the call. A descriptor without a device is no tunnel."""
+
+    def deny(_pidfd: int, _number: int) -> int:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    with Path("/dev/net/tun").open("rb"):
+        partner.keep_tunnels(Task(), os.getpid())
+        monkeypatch.setattr(partner, "pidfd_getfd", deny)
+        with pytest.raises(TaskFailure, match="pidfd_getfd"):
+            partner.keep_tunnels(Task(), os.getpid())
+
+
+def test_a_partner_that_has_exited_is_named_as_the_cause(tmp_path: Path) -> None:
+    """Its files are gone with it, which is not what went wrong."""
+    (tmp_path / "hostname").write_text("app\n")
+    with pytest.raises(TaskFailure, match="is not running"):
+        partner.join_partner(Task(), [], tmp_path, 2**22 + 1)

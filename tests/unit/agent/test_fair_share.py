@@ -1,0 +1,86 @@
+"""No client can take all of a node's streams or threads."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from orch_agent.client_threads import run_for_client
+from orch_proto import defaults
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_support.fair_share import FairSlots
+
+
+def take_all(slots: FairSlots, held: ExitStack, client: str) -> int:
+    count = 0
+    with suppress(OverflowError):
+        while count < 1000:
+            held.enter_context(slots.hold(client, OverflowError()))
+            count += 1
+    return count
+
+
+def test_slots_remain_for_others_and_for_administrators() -> None:
+    """Each greedy client gets half of what is left, none gets the reserve, and released slots return."""
+    slots = FairSlots(32)
+    for _ in range(2):
+        with ExitStack() as held:
+            assert [take_all(slots, held, client) for client in (*"abcdef", "")] == [12, 6, 3, 2, 1, 0, 8]
+
+
+def test_cancelled_calls_keep_their_threads() -> None:
+    """A client gets no fresh threads by hanging up, and other clients do not wait for it."""
+    release, started = threading.Event(), threading.Barrier(defaults.CLIENT_THREADS + 1, timeout=30)
+
+    def block() -> None:
+        started.wait()
+        release.wait(30)
+
+    async def scenario() -> None:
+        calls = [asyncio.create_task(run_for_client("a", block)) for _ in range(defaults.CLIENT_THREADS)]
+        await asyncio.to_thread(started.wait)
+        while calls:
+            calls.pop().cancel()
+        await asyncio.sleep(0)
+        waiting = asyncio.create_task(run_for_client("a", release.is_set))
+        assert not await run_for_client("b", release.is_set)
+        release.set()
+        assert await waiting
+
+    asyncio.run(scenario())
+
+
+def test_a_team_has_one_share() -> None:
+    """A team gets no more slots through further members or services with a socket."""
+    members = [("sam", "shop"), ("sue", "shop"), ("task:shop_a.1", "shop"), ("bob", "blog")]
+    callers = [Caller(CallerKind.USER, name, user_role=UserRole.DEPLOY, team=team) for name, team in members]
+    slots = FairSlots(32)
+    with ExitStack() as held:
+        assert [take_all(slots, held, caller.share) for caller in callers] == [12, 0, 0, 6]
+
+
+@pytest.mark.slow
+def test_orchd_raises_its_limit_of_open_files() -> None:
+    """The shares of a node's streams need more descriptors than the usual soft limit."""
+    script = """
+import atexit, resource
+from orch_agent.orchd import main
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1024))
+atexit.register(lambda: print(resource.getrlimit(resource.RLIMIT_NOFILE)))
+main()
+"""
+    assert subprocess.check_output([sys.executable, "-c", script, "--help"]).endswith(b"(1024, 1024)\n")
+
+
+def test_calls_that_follow_each_other_share_threads() -> None:
+    """Removing a hundred tasks does not start a hundred threads."""
+
+    async def threads() -> set[threading.Thread]:
+        return {await run_for_client("c", threading.current_thread) for _ in range(100)}
+
+    assert len(asyncio.run(threads())) <= defaults.CLIENT_THREADS

@@ -1,0 +1,135 @@
+"""``orch team``, where owners appear, and the commands that teams have replaced."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_cli.dispatch import dispatch
+from orch_cli.errors import UsageError
+from orch_proto.control_pb2 import ListTeamsResponse, TeamChange, TeamSummary
+from orch_proto.objects_pb2 import Stack
+from orch_proto.specs_pb2 import PortRange, Team
+from orch_proto.types_pb2 import OBJECT_KIND_STACK, Annotations
+from support.cli.fake_control import FakeControl
+from support.cli.running import run
+
+SHOP = Team(
+    name="shop",
+    privileges=["bind:/srv/shop", "bind-ro:/etc", "docker-api:deploy", "gpus", "host-network"],
+    domains=["*.shop.example.com"],
+    ports=[PortRange(first=8000, last=8099)],
+    networks=["proxy"],
+    tasks=0,
+    memory_bytes=2**33,
+    constraints=["node.role==worker"],
+    reserved_names=["shop-vpn_*"],
+    reserved_images=["shop_vpn"],
+)
+
+
+class WithTeams(FakeControl):
+    """Has the team `SHOP`, and a team without settings."""
+
+    stored = Team()
+
+    async def ListTeams(self, _request: Any, _context: Any) -> Any:  # noqa: N802
+        shop = TeamSummary(team=SHOP, members=["dave"], stacks=["shop-eu"])
+        return ListTeamsResponse(teams=[TeamSummary(team=Team(name="blog")), shop])
+
+    async def SetTeam(self, request: Any, _context: Any) -> Any:  # noqa: N802
+        self.stored = request.team
+        return TeamChange()
+
+
+def test_inspect_shows_every_setting_on_one_screen(tmp_path: Path) -> None:
+    """Only what crosses the team's boundary is marked."""
+    assert {field.name for field, _ in SHOP.ListFields()} == {*Team.DESCRIPTOR.fields_by_name} - {
+        "former_prefix",
+        "name_reused_at_unix_ms",
+    }
+    text = run(tmp_path, WithTeams(), "team", "inspect", "shop").out
+    settings = (*SHOP.domains, *SHOP.networks, *SHOP.constraints, *SHOP.reserved_names, *SHOP.reserved_images)
+    for shown in (*settings, "dave", "shop-eu", "/srv/shop", "gpus", "read or deploy", "8000-8099", "0 of 0", "of 8"):
+        assert shown in text
+    assert re.findall(r"(\S+)(?: \(read-only\))? \(unsafe\)", text) == ["/etc", "host-network"]
+    assert len(text.splitlines()) <= 24
+    assert max(map(len, text.splitlines())) <= 80
+    assert "unsafe" not in run(tmp_path, WithTeams(), "team", "inspect", "blog").out
+
+
+def test_inspect_has_fields_for_scripts(tmp_path: Path) -> None:
+    """A quota of zero differs from none, and a missing team does not hide the others."""
+    result = run(tmp_path, WithTeams(), "team", "inspect", "--format=json", "blog", "gone", "shop")
+    assert (result.status, [each["MaxTasks"] for each in json.loads(result.out)]) == (1, [None, 0])
+    assert run(tmp_path, WithTeams(), "team", "inspect", "-f", "{{.Ports}}", "shop").out == "8000-8099\n"
+
+
+def test_set_changes_only_what_it_names(tmp_path: Path) -> None:
+    """Removing what the team does not have is an error."""
+    fake = WithTeams()
+    words = ("--allow-rm=bind:/srv/shop/", "--domain=Shop.test", "--tasks=unlimited", "--ports=default")
+    assert run(tmp_path, fake, "team", "set", "shop", *words).status == 0
+    assert (fake.stored.privileges, fake.stored.domains) == (SHOP.privileges[1:], [*SHOP.domains, "shop.test"])
+    assert (fake.stored.HasField("tasks"), fake.stored.ports, fake.stored.memory_bytes) == (False, [], 2**33)
+    assert "not among its networks (proxy)" in run(tmp_path, fake, "team", "set", "shop", "--network-rm=lan").err
+    for number in ("--tasks=-1", f"--tasks={2**64}", "--memory=much", "--ports=0-"):
+        assert "orch team set --help" in run(tmp_path, fake, "team", "set", "shop", number).err
+
+
+def test_stacks_show_a_team_only_if_one_has_any(tmp_path: Path) -> None:
+    """A cluster without teams keeps Docker's columns."""
+    fake = FakeControl()
+    fake.put(OBJECT_KIND_STACK, Stack(id="a", annotations=Annotations(name="proxy")))
+    assert "TEAM" not in run(tmp_path, fake, "stack", "ls").out
+    fake.put(OBJECT_KIND_STACK, Stack(id="b", annotations=Annotations(name="shop-eu"), team="shop"))
+    rows = [line.split() for line in run(tmp_path, fake, "stack", "ls").out.splitlines()]
+    assert rows == [["NAME", "SERVICES", "TEAM"], ["proxy", "0"], ["shop-eu", "0", "shop"]]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "stack grant shop gpus",
+        "stack revoke shop",
+        "cluster policy",
+        "domain grant shop.test shop",
+        "quota ls",
+        "network share proxy shop",
+        "network unshare proxy shop",
+        "cluster user add dave --role deploy --stack-prefix=shop",
+        "swarm update --strict-policy",
+        "cluster update --no-strict-policy",
+        *(
+            f"{command} --{flag} gpus"
+            for command in ("cluster update", "node update one")
+            for flag in ("allow", "deny", "policy-rm")
+        ),
+    ],
+)
+def test_what_was_removed_names_its_replacement(line: str) -> None:
+    """Each command in the advice exists, with its flags."""
+    with pytest.raises(UsageError, match="was removed") as caught:
+        dispatch(line.split())
+    assert "`orch" in caught.value.advice
+    for command in re.findall(r"`orch (.*?)`", caught.value.advice):
+        dispatch(shlex.split(command))
+
+
+def test_a_privileged_build_waits_for_the_grant(tmp_path: Path) -> None:
+    """Its steps are root on the node. The plan says so, and an image that is not built needs no grant."""
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/Dockerfile").write_text("FROM scratch\n")
+    fake, text = FakeControl(), "name: shop\nservices: {web: {image: 'web:1', build: {context: app, privileged: true}}}"
+    refused = run(tmp_path, fake, "deploy", "--detach", "FILE", text=text)
+    assert (fake.built, fake.applied) == ([], [])
+    assert "privileged for the build of web:1" in refused.err
+    assert "the build of web:1: privileged" in run(tmp_path, fake, "plan", "FILE", text=text).out
+    assert run(tmp_path, fake, "deploy", "--detach", "--grant", "FILE", text=text).status == 0
+    assert len(fake.built) == 1
+    assert run(tmp_path, FakeControl(images={"web:1"}), "deploy", "--detach", "FILE", text=text).status == 0

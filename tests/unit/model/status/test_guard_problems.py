@@ -1,0 +1,62 @@
+"""What `find_problems` says about guards."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orch_model.compatibility import GUARDS_PROTOCOL_VERSION
+from orch_model.ingress.guards import owner_key
+from orch_model.status.problems import Severity, find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto.objects_pb2 import Service
+from support.status.snapshots import HOST, only, routed
+
+
+def guarded(login: str, owner: str = "") -> Snapshot:
+    snapshot = routed()
+    for node in snapshot.nodes.values():
+        node.description.engine.protocol_version = GUARDS_PROTOCOL_VERSION
+    service = snapshot.services["s"]
+    service.guards[HOST].guard.login = login
+    service.guards[HOST].login_owner = owner or owner_key(service)
+    return snapshot
+
+
+@pytest.mark.parametrize(
+    ("login", "cause"),
+    [
+        (Service(pending_delete=True), "leads to no service"),
+        (Service(team="evil"), "belongs to another team"),
+        (Service(spec={"annotations": {"name": "other"}}), "now leads to service other"),
+        (Service(stopped_since_unix_ms=1), "auth is stopped"),
+        (Service(guards={"auth.test": {"guard": {"allow": ["::/0"]}}}), "is behind the guard of another stack"),
+        (Service(spec={"endpoint": {"routes": [{"host": "*.test"}]}}), "has no route of its own"),
+        (Service(), "auth has no running task"),
+    ],
+)
+def test_a_login_that_cannot_answer_is_named(login: Service, cause: str) -> None:
+    """Denied requests do not count for the service, so nothing else would report it."""
+    snapshot = guarded("auth.test/verify", "/service auth")
+    auth = Service(id="a", spec={"annotations": {"name": "auth"}, "endpoint": {"routes": [{"host": "auth.test"}]}})
+    auth.MergeFrom(login)
+    problems = find_problems(replace(snapshot, services={**snapshot.services, "a": auth}))
+    (problem,) = (each for each in problems if each.key == f"service/web/login/{HOST}")
+    assert cause in problem.cause
+
+
+def test_a_working_login_and_a_hidden_one_are_well() -> None:
+    """A team cannot see the administrators' services."""
+    assert not find_problems(guarded(f"{HOST}/api/verify"))
+    snapshot = guarded("auth.test/verify", "/stack auth")
+    snapshot.info.team = snapshot.services["s"].team = "shop"
+    assert not find_problems(snapshot)
+
+
+def test_old_nodes_are_named() -> None:
+    """It is critical if no other node serves the host."""
+    snapshot = guarded("")
+    for node in snapshot.nodes.values():
+        node.description.engine.protocol_version -= 1
+    assert (only(snapshot).key, only(snapshot).severity) == ("service/web/guards", Severity.CRITICAL)
