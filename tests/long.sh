@@ -23,12 +23,11 @@ engine_dependent=(
   "$cluster"/nodes/test_{address_change,kills,node_failure}.py
   "$cluster"/{services/test_shutdown,services/test_stack,monitoring/test_status,access/test_users}.py
 )
-all_tiers=(--tier={fast,default,slow,long})
 
 run_part() {
   case $1 in
     unit)
-      test_group unit tests/{unit,integration} "${node[@]/#/--ignore=}" "${all_tiers[@]}" \
+      test_group unit tests/{unit,integration} "${node[@]/#/--ignore=}" --tier all \
         -m "(long and not slow) or hypothesis" "${on_two_cores[@]}" ;;
     simulation | fuzz) test_group "$1" "tests/$1" --tier long "${on_two_cores[@]}" ;;
     node) root_group node "${node[@]}" --tier long --dist worksteal ;;
@@ -50,7 +49,7 @@ run_part() {
       root_group volumes "$cluster/volumes" --tier long --dist worksteal ;;
     outages) root_group outages tests/e2e/cluster/monitoring/test_outages.py --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
-    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" "${all_tiers[@]}" ;;
+    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" --tier all ;;
     versions)
       with_newer etcd tests/integration/{consensus,etcd} tests/e2e/cluster/nodes/test_playground_etcd.py
       with_newer haproxy "$cluster/routes" tests/integration/haproxy ;;

@@ -54,6 +54,8 @@ def _has_paths(config: pytest.Config) -> bool:
 
 
 def _selected_tiers(config: pytest.Config) -> list[Tier]:
+    if "all" in config.option.tier:
+        return list(Tier)
     if config.option.tier:
         return [Tier(name) for name in config.option.tier]
     if _has_paths(config):
@@ -62,8 +64,8 @@ def _selected_tiers(config: pytest.Config) -> list[Tier]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    names = [tier.value for tier in Tier]
-    parser.addoption("--tier", action="append", choices=names, help="run only the tests of this tier; repeatable")
+    names = [*map(str, Tier), "all"]
+    parser.addoption("--tier", action="append", default=[], choices=names, help="run only this tier; repeatable")
     parser.addoption(
         "--require-guarantees",
         action="store_true",
