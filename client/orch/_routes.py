@@ -17,10 +17,8 @@ from orch._node_calls import ask_nodes
 from orch._nodes import Nodes
 from orch._services import Services
 from orch._usage import RequestCounts, read_requests
-from orch_model.compatibility import knows_guards
-from orch_model.ingress.guards import assigned_guards, guarded_names
+from orch_model.ingress.guards import assigned_guards
 from orch_model.ingress.listing import ServiceRoute, routes_digest, service_routes
-from orch_model.ingress.syntax import is_wildcard
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.route_problems import NO_INGRESS, route_problems, serving_nodes
 from orch_model.status.snapshot import Snapshot
@@ -118,31 +116,17 @@ class Routes:
             delays = [each.certificate.delay for each in routes if each.route.host in hosts and each.certificate.delay]
             reason = f": {delays[0]}" if delays else ""
             return RouteReport(routes, problems, (), f"the certificate for {_some(hosts)}{reason}")
-        served: set[str] = set()
-        for is_new in {*map(knows_guards, nodes)}:
-            digest = await self._digest(routes, with_guards=is_new)
-            call = NodeCall(routes_served=RoutesServedCall(service_ids=services, digest=digest))
-            confirmed = known.served.setdefault(digest, set())
-            asked = {node.id for node in nodes if knows_guards(node) == is_new}
-            answers = await ask_nodes(self._connection, call, "check the routes", among=asked - confirmed)
-            confirmed.update(each.node_id for each in answers if each.result.routes_served)
-            served |= asked & confirmed
+        expiries = {each.route.host: 0 if each.is_covered else each.certificate.not_after_unix_ms for each in routes}
+        guards = map(assigned_guards, services.values())
+        digest = routes_digest((each.route for each in routes), expiries.__getitem__, guards)
+        call = NodeCall(routes_served=RoutesServedCall(service_ids=services, digest=digest))
+        served = known.served.setdefault(digest, set())
+        unconfirmed = {node.id for node in nodes} - served
+        answers = await ask_nodes(self._connection, call, "check the routes", among=unconfirmed)
+        served.update(each.node_id for each in answers if each.result.routes_served)
         # A node that does not answer catches up, or is declared down.
         behind = [snapshot.node_name(node.id) for node in nodes if node.id not in served]
         return RouteReport(routes, problems, nodes, f"the proxy on {_some(behind)}" if behind else "")
-
-    async def _digest(self, routes: Sequence[ServiceRoute], *, with_guards: bool) -> str:
-        """Returns what a node must confirm. An old one must have dropped all that could serve a guarded host."""
-        expiries = {each.route.host: 0 if each.is_covered else each.certificate.not_after_unix_ms for each in routes}
-        if with_guards:
-            services = {each.service.id: each.service for each in routes}.values()
-            return routes_digest((each.route for each in routes), expiries.__getitem__, map(assigned_guards, services))
-        related = await self.list() if any(map(is_wildcard, expiries)) else routes
-        services = {each.service.id: each.service for each in related}.values()
-        withheld = set[str]().union(*map(guarded_names, services))
-        return routes_digest(
-            (each.route for each in routes if each.route.host not in withheld), expiries.__getitem__, None
-        )
 
     async def local_ca(self) -> str:
         """Returns the root certificate of the local CA as PEM, for clients to trust.

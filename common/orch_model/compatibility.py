@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from google.protobuf.message import Message
 
-from orch_model.access.task_access import is_api_socket, socket_access
 from orch_model.access.teams import starts_with_team
-from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
+from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
-from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_proto.version import VERSION
 from orch_support.text import first_few
 
@@ -20,16 +18,11 @@ from orch_support.text import first_few
 SCHEMA_VERSION: Final = 2
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
 SCHEMA_RELEASE: Final = "0.2.0"
-#: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
+#: The version that agents report when they connect. Increase it when their session changes.
 AGENT_PROTOCOL_VERSION: Final = 5
-#: The first protocol version whose nodes know teams.
-TEAMS_PROTOCOL_VERSION: Final = 3
-#: The first protocol version whose nodes save and restore backups.
-BACKUPS_PROTOCOL_VERSION: Final = 3
-#: The first protocol version whose nodes keep the logs of deleted tasks.
-KEPT_LOGS_PROTOCOL_VERSION: Final = 3
-#: The first protocol version whose nodes apply guards and the other options of routes.
-GUARDS_PROTOCOL_VERSION: Final = 4
+#: The oldest protocol version that a leader accepts, and the release that introduced it. Change them together.
+OLDEST_AGENT_PROTOCOL_VERSION: Final = 5
+OLDEST_AGENT_RELEASE: Final = "0.2.0"
 #: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
 USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
@@ -83,7 +76,7 @@ def pause_reason(awaited: Sequence[Node]) -> tuple[str, str]:
 
 
 def with_versions(nodes: Sequence[Node]) -> str:
-    """Names nodes for a message, as in "node-1 (0.1.0), node-2 (0.1.0)"."""
+    """Names nodes for a message, as in "node-1 (0.2.0), node-2 (0.2.0)"."""
     names = sorted(
         f"{node.description.hostname or node.id} ({node.description.engine.version or 'never connected'})"
         for node in nodes
@@ -94,41 +87,6 @@ def with_versions(nodes: Sequence[Node]) -> str:
 def prefix_covers(prefix: str, name: str) -> bool:
     """Returns whether a stack prefix of 0.1.0 covered a name. Unlike a team's name, it could end with a separator."""
     return name.startswith(prefix) if prefix.endswith(("-", "_")) else starts_with_team(name, prefix)
-
-
-def _relies_on_team(task: Task) -> bool:
-    """Returns whether a node must know a task's team to confine its bind mounts or its socket."""
-    if not task.team:
-        return False
-    access = socket_access(task.spec.container)
-    binds = (mount for mount in task.spec.container.mounts if mount.type == MOUNT_TYPE_BIND)
-    mounts_directory = not all(map(is_api_socket, binds))
-    socket_states_no_team = access is not None and not access.team
-    return mounts_directory or socket_states_no_team
-
-
-#: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
-_FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = (
-    (TEAMS_PROTOCOL_VERSION, "a team's directories and sockets", _relies_on_team),
-)
-
-
-def required_protocol(task: Task) -> tuple[int, str]:
-    """Returns the lowest agent protocol version that can run a task, and the feature that requires it."""
-    for version, name, is_used in _FEATURES:
-        if is_used(task):
-            return version, name
-    return 0, ""
-
-
-def is_older_than(engine: EngineDescription, protocol_version: int) -> bool:
-    """Returns whether a node reports an agent that predates a protocol version."""
-    return bool(engine.version) and engine.protocol_version < protocol_version
-
-
-def knows_guards(node: Node) -> bool:
-    """Returns whether a node is known to apply guards."""
-    return node.description.engine.protocol_version >= GUARDS_PROTOCOL_VERSION
 
 
 def has_unknown_fields(message: Message) -> bool:

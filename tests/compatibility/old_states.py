@@ -8,6 +8,8 @@ import shlex
 from collections.abc import Callable
 from typing import Any
 
+from orch_manager.upgrade.findings import upgrade_findings
+
 from orch_cli.commands import team as team_command
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
@@ -18,7 +20,6 @@ from orch_manager.teams.calls import set_team
 from orch_manager.teams.stored_specs import stored_excesses
 from orch_manager.teams.transfers import top_level_objects, with_members
 from orch_manager.upgrade.conversions import convert
-from orch_manager.upgrade.findings import upgrade_findings
 from orch_model.access.privileges import required_by_container
 from orch_model.compatibility import is_converted
 from orch_proto.control_pb2 import SetTeamRequest, UpgradeFinding

@@ -6,12 +6,12 @@ import io
 from typing import Any
 
 import pytest
+from orch_manager.store.old_services import OLD_FIELDS, from_old_form, to_old_form
 
 from compatibility.old_states import OldState, mounts
 from orch_manager.releases.revision_choice import Reach, is_lost, revision_for
 from orch_manager.state.queries import redacted
 from orch_manager.state.task_states import new_task
-from orch_manager.store.old_services import OLD_FIELDS, from_old_form, to_old_form
 from orch_manager.store.schema import copy_of
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.transaction import PendingState, Transaction

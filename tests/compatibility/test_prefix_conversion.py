@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 import pytest
+from orch_manager.upgrade.old_nodes import check_nodes_know_team
 
 from compatibility.old_states import PRIVILEGED, OldState, mounts, socket
 from orch_manager.admission.allowance import Allowance
@@ -15,7 +16,6 @@ from orch_manager.state.owners import owner_by_name
 from orch_manager.store.schema import KINDS, copy_of
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade import grants
-from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_manager.upgrade.preview import preview
 from orch_model.access.allowance import format_ports
 from orch_model.access.image_scope import ImageScope, image_owner

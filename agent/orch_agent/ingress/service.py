@@ -114,8 +114,7 @@ class Ingress:
         service_ids = self._served.keys() & call.service_ids
         routes = [route for key in service_ids for route in self._served[key]]
         guards = [self._served_guards[key] for key in service_ids]
-        of_old_client = routes_digest(routes, expiry_unix_ms, None)
-        return call.digest in (routes_digest(routes, expiry_unix_ms, guards), of_old_client)
+        return call.digest == routes_digest(routes, expiry_unix_ms, guards)
 
     async def apply(self, service_ids: Iterable[str]) -> None:
         """Applies the assignments, of which these services have changed. Waits up to `PROXY_CONFIRM_MS` for that."""

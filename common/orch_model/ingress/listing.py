@@ -108,22 +108,21 @@ def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
 
 
 def routes_digest(
-    routes: Iterable[Route], expiry_unix_ms: Callable[[str], int], guards: Iterable[Mapping[str, AssignedGuard]] | None
+    routes: Iterable[Route], expiry_unix_ms: Callable[[str], int], guards: Iterable[Mapping[str, AssignedGuard]]
 ) -> str:
     """Returns a digest of routes in any order, with which a client asks whether a node serves what it has read.
 
     Args:
         routes: those of some services.
         expiry_unix_ms: identifies a host's certificate, or returns 0 without one.
-        guards: those of each service, by host. None gives the digest of 0.1.0, which knows no guards and fewer options.
+        guards: those of each service, by host.
     """
-    lines = []
-    for each in routes:
-        line = f"{route_name(each)} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000}"
-        if guards is not None:
-            line += f" {each.sticky} {each.protocol} {each.HasField('hsts_s')} {each.hsts_s}"
-        lines.append(line)
-    for of_service in guards or ():
+    lines = [
+        f"{route_name(each)} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000} "
+        f"{each.sticky} {each.protocol} {each.HasField('hsts_s')} {each.hsts_s}"
+        for each in routes
+    ]
+    for of_service in guards:
         # The salt stands for the passwords. With their digests, a caller could test guesses.
         lines += (
             f"{host} {guard.password_salt} {guard.login} {guard.login_owner} {guard.login_route_path} "

@@ -7,7 +7,6 @@ from dataclasses import replace
 from shlex import quote
 from typing import Final
 
-from orch_model.compatibility import knows_guards
 from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.proxies import proxy_names
@@ -16,12 +15,10 @@ from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_SECRET, NODE_STATE_READY, CertificateStatus, Node, Service
-from orch_support.text import first_few
 
 #: The key of the problem that no node serves routes.
 NO_INGRESS: Final = "cluster/routes"
 _RETRY_ADVICE: Final = "orch keeps trying. Once you have removed the cause, deploy again to try sooner."
-_NAMED_NODES: Final = 5
 _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 
 
@@ -29,7 +26,6 @@ def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
     """Returns the problems of certificates and ingress nodes. Without routes there are none."""
     routes = service_routes(snapshot.services.values())
     found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
-    found += _old_node_problems(snapshot, routes)
     first_keys: dict[str, str] = {}
     by_service_and_host = {(each.service.id, each.route.host): each for each in routes if not each.is_covered}
     for route in by_service_and_host.values():
@@ -107,23 +103,6 @@ def _node_problems(snapshot: Snapshot, routes: list[ServiceRoute]) -> Iterator[C
     advice = "It answers again as soon as one does."
     finding = Finding("routes", "does not answer on its routes", "no node serves them", advice, caused_by=NO_INGRESS)
     for service in {each.service.id: each.service for each in routes}.values():
-        yield problem_of_service(snapshot, service, finding)
-
-
-def _old_node_problems(snapshot: Snapshot, routes: list[ServiceRoute]) -> Iterator[ClusterProblem]:
-    guarded = {each.service.id: each.service for each in routes if each.route.host in each.service.guards}
-    nodes = serving_nodes(snapshot) if guarded else []
-    old = sorted(snapshot.node_name(node.id) for node in nodes if not knows_guards(node))
-    if not old:
-        return
-    finding = Finding(
-        "guards",
-        f"does not answer on {first_few(old, _NAMED_NODES)}",
-        "a node that is too old for guards gets neither a guarded host nor the wildcard above it",
-        "Run `orch node upgrade`. Until then, do not point these hosts at an old node.",
-        severity=_WARNING if len(old) < len(nodes) else _CRITICAL,
-    )
-    for service in guarded.values():
         yield problem_of_service(snapshot, service, finding)
 
 

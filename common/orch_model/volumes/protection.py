@@ -7,8 +7,6 @@ from typing import Final
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
 
-#: The first protocol version whose nodes have pools, standbys and leases.
-POOLS_PROTOCOL_VERSION: Final = 5
 #: The labels of the policies that `is_protected` looks for.
 PROTECTING_LABELS: Final = ("orch.backup", "orch.standby")
 
@@ -37,6 +35,6 @@ def has_policy(spec: VolumeSpec) -> bool:
 
 def pool_problem(node: Node) -> str:
     """Returns why a node cannot put volumes on btrfs and what to do about it, or an empty string."""
-    if node.description.engine.protocol_version < POOLS_PROTOCOL_VERSION:
-        return "its version of orch is too old for volumes on btrfs; upgrade it with orch node upgrade"
+    if not node.description.engine.protocol_version:
+        return "it has never connected; check that orchd is running on it"
     return node.description.btrfs_problem

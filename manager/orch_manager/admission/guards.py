@@ -25,7 +25,6 @@ from orch_manager.store.guards import (
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.compatibility import knows_guards, with_versions
 from orch_model.ingress.entrances import held_routes
 from orch_model.ingress.guards import REBIND_ADVICE, login_host, may_decide_for, owner_key, owner_name, owner_team
 from orch_model.ingress.logins import LoginTargets, hides_sign_in, why_not_asked
@@ -325,8 +324,6 @@ def _node_warnings(reader: StoreReader, changed: list[str]) -> Iterator[str]:
         return
     hosts = first_few(changed, _NAMED)
     nodes = ingress_nodes(reader)
-    if old := [node for node in nodes if node.status.state == NODE_STATE_READY and not knows_guards(node)]:
-        yield f"{hosts} is not served by nodes that are too old for guards: {with_versions(old)}; run orch node upgrade"
     if away := sorted(node.description.hostname or node.id for node in nodes if node.status.state != NODE_STATE_READY):
         yield (
             f"the new guard of {hosts} cannot reach {first_few(away, _NAMED)}: "

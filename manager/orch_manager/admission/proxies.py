@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.compatibility import GUARDS_PROTOCOL_VERSION, UPGRADE_ADVICE, is_older_than
-from orch_model.ingress.nodes import is_ingress_node
 from orch_model.network.features import DIRECT_DRIVERS
-from orch_proto.objects_pb2 import Network, Node
+from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import IngressConfig
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.errors import InvalidArgument
 
 
 def admit_proxies(reader: StoreReader, config: IngressConfig, what: str) -> None:
-    """Binds the newly named networks in `config` to their IDs, and refuses what the ingress nodes cannot do."""
+    """Binds the newly named networks in `config` to their IDs, and refuses those that cannot be trusted."""
     before = cluster_of(reader).spec.ingress
     new = [each for each in config.trusted_networks if each not in before.trusted_networks]
     for entry in new:
         entry.id = _trustable_network(reader, entry.name, what).id
-    if new or (config.proxy_protocol and not before.proxy_protocol):
-        for node in reader.all(Node):
-            if is_ingress_node(node, config) and is_older_than(node.description.engine, GUARDS_PROTOCOL_VERSION):
-                why = f"{node.description.hostname} is too old for the PROXY protocol and for trusted networks"
-                raise FailedPrecondition(what, why, UPGRADE_ADVICE)
 
 
 def _trustable_network(reader: StoreReader, name: str, what: str) -> Network:

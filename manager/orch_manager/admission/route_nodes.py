@@ -19,7 +19,6 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.tables import StoreReader
-from orch_model.compatibility import GUARDS_PROTOCOL_VERSION, is_older_than, with_versions
 from orch_model.ingress.entrances import ports_among, routes_among
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import constraints_of, first_violated
@@ -78,17 +77,6 @@ def check_route_nodes(
                 what, reason, "remove that port or its owner, in this deploy (--prune) or before it", route=new_route
             )
     return _node_warnings(nodes, new_route, what) if new_route else []
-
-
-def old_node_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[str]:
-    """Warns about the ingress nodes that would ignore `sticky` or `protocol`."""
-    if not any(route.sticky or route.protocol for spec in specs for route in spec.endpoint.routes):
-        return []
-    old = [node for node in ingress_nodes(reader) if is_older_than(node.description.engine, GUARDS_PROTOCOL_VERSION)]
-    if not old:
-        return []
-    reason = f"requests may fail on nodes that are too old for sticky and protocol: {with_versions(old)}"
-    return [f"{reason}; run orch node upgrade"]
 
 
 def _blocks_proxy(spec: ServiceSpec, port: PortConfig, nodes: Iterable[Node]) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import NamedTuple
 
-from orch_manager.admission.route_nodes import check_route_nodes, old_node_warnings
+from orch_manager.admission.route_nodes import check_route_nodes
 from orch_manager.state.dns_zones import lacks_zone, zone_advice
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
@@ -91,7 +91,6 @@ def admit_routes(
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
             warnings += (f"{route_name(route)} is no longer routed: that version does not have it" for route in lost)
-    warnings += old_node_warnings(reader, (spec for spec, _ in writes))
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
 

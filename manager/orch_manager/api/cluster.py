@@ -34,8 +34,6 @@ from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, kn
 from orch_manager.store.guards import login_targets
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
-from orch_manager.upgrade.findings import upgrade_findings
-from orch_model.compatibility import is_converted
 from orch_model.nodes import node_problems, node_status
 from orch_model.status.guard_problems import has_foreign_login, login_problem
 from orch_model.status.snapshot import Snapshot
@@ -55,7 +53,6 @@ _PART_BYTES: Final = 1024 * 1024
 _FAULT_WARNINGS: Final = 10
 _LEFT_BEHIND_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
-_UPGRADE_FINDINGS: Final = 50
 _TROUBLED_BACKUPS: Final = 100
 
 
@@ -262,8 +259,6 @@ class ClusterApi:
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")
-        if is_admin(current_call().caller) and is_converted(response.cluster):
-            response.upgrade_findings.extend(islice(upgrade_findings(self._store), _UPGRADE_FINDINGS))
         response.nodes_by_state.update(Counter(node_status(node) for node in nodes))
         response.tasks_by_state.update(self._census.by_state())
         return response

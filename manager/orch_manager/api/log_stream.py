@@ -15,7 +15,6 @@ from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.log_merge import WINDOW_S, LineMerger
 from orch_manager.store.store import Store
 from orch_model.access.paths import is_task_id
-from orch_model.compatibility import KEPT_LOGS_PROTOCOL_VERSION, is_older_than
 from orch_model.log_cursor import LogCursor
 from orch_model.log_losses import asks_for_history
 from orch_proto import defaults
@@ -68,7 +67,7 @@ class LogStream:
         self._first_tasks = self._new_tasks()
         if targets.selectors:
             for node in store.all(Node):
-                if _knows_selectors(node) and may_have_logs(node, targets, options, now_unix_ms()):
+                if may_have_logs(node, targets, options, now_unix_ms()):
                     self._first_tasks.setdefault(node.id, [])
         self._summaries = Summaries(targets, options, self._first_tasks, now_unix_ms())
 
@@ -134,12 +133,7 @@ class LogStream:
     ) -> None:
         for node_id, task_ids in tasks_by_node.items():
             node = self._store.get(Node, node_id) or Node(id=node_id)
-            call = LogsCall(task_ids=sorted(task_ids))
-            if _knows_selectors(node):
-                call.selectors.extend(selectors)
-                call.wants_summary = True
-            else:
-                self._summaries.add(node, calls.LogSummary())
+            call = LogsCall(task_ids=sorted(task_ids), selectors=selectors, wants_summary=True)
             source = _Source(node, call, LogCursor(LogsRequest(options=options), now_unix_ms()), set(task_ids))
             self._merger.add_stream(node_id)
             self._start(self._read_tasks(source) if task_ids else self._read_earlier_tasks(source))
@@ -266,16 +260,12 @@ class LogStream:
         return node.status.state == NODE_STATE_READY or self._targets.may_grow
 
 
-def _knows_selectors(node: Node) -> bool:
-    return not is_older_than(node.description.engine, KEPT_LOGS_PROTOCOL_VERSION)
-
-
 def _patience_s(call: LogsCall, since_last_line_s: float) -> float | None:
     """Returns how long to wait for a node's next batch. Followed tasks may be silent for any time."""
     if call.options.follow and call.task_ids:
         return None
     left_s = defaults.LOG_SEARCH_MS / 1000 - since_last_line_s
-    return min(left_s, defaults.LOG_SILENCE_MS / 1000) if call.wants_summary else left_s
+    return min(left_s, defaults.LOG_SILENCE_MS / 1000)
 
 
 def _reason(error: CallError) -> str:

@@ -8,7 +8,7 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.authorization.scope import rechecked
 from orch_manager.errors import translate_errors
-from orch_manager.state.logins import CLUSTER, find_owner, login_id, unconverted_logins, write_logins
+from orch_manager.state.logins import CLUSTER, find_owner, login_id, write_logins
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
@@ -40,7 +40,7 @@ async def set_login(store: Store, login: RegistryLogin) -> None:
 
 def list_logins(reader: StoreReader) -> Iterator[LoginSummary]:
     """Yields the logins that the caller may see. Members of a team do not see the cluster's."""
-    for login in (*reader.all(Login), *unconverted_logins(reader)):
+    for login in reader.all(Login):
         owner = find_owner(reader, login.owner_id)
         if is_visible(reader, owner or login):
             yield LoginSummary(

@@ -21,7 +21,6 @@ from orch_manager.state.logins import add_credentials
 from orch_manager.state.owners import team_of
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
-from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_model.nodes import FILE_CALLS
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone, is_stopped, start_command
@@ -136,9 +135,6 @@ class StreamApi:
             node_id = self._build_node_id(call.caller.team, node_id, is_chosen=is_chosen)
         call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
         await in_thread(self._store, lambda: confine_image_call(self._store, call.caller, first.start.call))
-        if first.start.call.WhichOneof("call") in ("image_build", "image_load"):  # only the node sees their names
-            node = self._store.get(Node, node_id) or Node()
-            check_nodes_know_team(self._store, call.caller.team, [node], "cannot store an image")
         await record_source(self._store, node_id, first.start.call)
         kind = first.start.call.WhichOneof("call") or ""
         if kind in ("image_pull", "image_push"):

@@ -43,7 +43,6 @@ from orch_manager.state.volume_copies import (
 )
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_model.access import privileges
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
@@ -82,8 +81,6 @@ class VolumeCalls:
                 the copy to be removed is held or must be kept.
         """
         await self._prepare(call, nodes)
-        team = call.volume_remove.team or call.volume_prune.team
-        check_nodes_know_team(self._store, team, nodes, "cannot remove volumes")
         failures = await self._protect_kept_copies(call, nodes)
         failed = {response.node_id for response in failures}
         return await self._calls.call_all([node for node in nodes if node.id not in failed], call) + failures

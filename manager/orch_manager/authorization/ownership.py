@@ -8,16 +8,15 @@ from typing import Final
 from orch_manager.state.owners import all_teams, may_join, owner_by_name, owner_of, team_of
 from orch_manager.state.queries import Predicate, predicate
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import stated_team, team_names
-from orch_model.compatibility import is_converted
 from orch_model.volumes.anonymous import is_anonymous_of
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task, Volume
 from orch_rpc.authorization import current_call, without_team
 from orch_rpc.callers import Caller
-from orch_rpc.errors import Denial, FailedPrecondition, PermissionDenied
+from orch_rpc.errors import Denial, PermissionDenied
 
 #: How a message refers to a service that the caller may not read.
 HIDDEN_SERVICE: Final = "a service outside your stacks"
@@ -25,9 +24,6 @@ HIDDEN_SERVICE: Final = "a service outside your stacks"
 
 def resolve_team(reader: StoreReader, caller: Caller) -> str:
     """Implements `ServerPolicy.resolve_team` for a manager."""
-    if not is_converted(cluster_of(reader)):
-        why = "stack prefixes become teams when all managers have been upgraded"
-        raise FailedPrecondition(f"cannot accept calls from {caller} yet", why, "ask an admin to finish the upgrade")
     team = stated_team(all_teams(reader), caller.team)
     if team is None:
         raise without_team(caller)

@@ -12,7 +12,6 @@ from orch_manager.state.volume_copies import node_name
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import unlocked
-from orch_model.compatibility import BACKUPS_PROTOCOL_VERSION, UPGRADE_ADVICE, is_older_than
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupSettings, SavedBackup
 from orch_proto.node_pb2 import CallError, ImageTransfer, RelayCall, RelayInput, RelayOutput
@@ -44,19 +43,16 @@ def backup_call(settings: BackupSettings, step: BackupCall.Step.ValueType, *repo
     return BackupCall(step=step, target=settings.target, repositories=opened)
 
 
-def require_backup_support(reader: StoreReader, what: str, node_id: str) -> None:
-    """Checks that a node is up, and knows backups.
+def require_node_up(reader: StoreReader, what: str, node_id: str) -> None:
+    """Checks that a node is up.
 
     Raises:
-        StepFailed: it is down or too old.
+        StepFailed: it is down.
     """
     node = reader.get(Node, node_id)
     name = node_name(reader, node_id)
     if node is None or not node_is_up(node):
         raise StepFailed(what, f"node {name} is down", _CHECK_NODE)
-    if is_older_than(node.description.engine, BACKUPS_PROTOCOL_VERSION):
-        why = f"{name} runs orch {node.description.engine.version}, which does not know backups"
-        raise StepFailed(what, why, UPGRADE_ADVICE)
 
 
 class BackupSteps:
@@ -103,7 +99,7 @@ class BackupSteps:
         """Runs a step, and returns the backups in its result. `data` is what STEP_SAVE_STATE saves."""
         while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
             await asyncio.sleep(_POLL_S)
-        require_backup_support(self._store, what, node_id)
+        require_node_up(self._store, what, node_id)
         name = node_name(self._store, node_id)
         try:
             async with self._broker.open(node_id, RelayCall(backup=call)) as relay:

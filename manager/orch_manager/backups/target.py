@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from orch_manager.backups import records
-from orch_manager.backups.steps import BackupSteps, StepFailed, backup_call, require_backup_support
+from orch_manager.backups.steps import BackupSteps, StepFailed, backup_call, require_node_up
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import settings_of, volumes_of_records
@@ -183,7 +183,7 @@ def _nodes_to_test(reader: StoreReader, own_node_id: str) -> tuple[list[str], li
     node_ids, warnings = [], []
     for node in sorted(reader.all(Node), key=name_of):
         try:
-            require_backup_support(reader, _SET, node.id)
+            require_node_up(reader, _SET, node.id)
             node_ids.append(node.id)
         except StepFailed as error:
             warnings.append(f"{error.why}, so the target was not tested from there")

@@ -18,7 +18,6 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.access.teams import lacks_team
-from orch_model.compatibility import is_converted
 from orch_model.gateway_listeners import PAGE_URL_FILE
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
@@ -150,9 +149,7 @@ class PageSessionService:
         if self._certificates.refusal_reason(_user_of(session)):
             return f"user {session.user} was removed or has another role, or the certificate has expired"
         # Pages share what they read, so the check of each call is not enough.
-        cluster = cluster_of(self._store)
-        may_get_team = session.team and not is_converted(cluster)
-        if lacks_team(cluster.teams, session.role, session.team) and not may_get_team:
+        if lacks_team(cluster_of(self._store).teams, session.role, session.team):
             return f"user {session.user} belongs to no team"
         return ""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from orch_model.access.teams import stated_name
-from orch_model.compatibility import is_converted
 from orch_model.status.user_problems import last_certificate, warning_start_unix_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User, UserCertificate
@@ -73,10 +72,9 @@ def retain_certificates(cluster: Cluster, is_retained: Callable[[UserCertificate
 
 def forget_expired(cluster: Cluster, now_ms: int) -> None:
     """Drops the expired certificates. A user who has no other is remembered, so that expiry is not a recovery."""
-    if is_converted(cluster):  # a manager of 0.1.0 stops at an unknown field
-        expired = (user for user in cluster.users if last_certificate(user).not_after_unix_ms <= now_ms)
-        cluster.expired_users.extend(map(_brief, expired))
-        del cluster.expired_users[: -defaults.USER_WARNINGS]
+    expired = (user for user in cluster.users if last_certificate(user).not_after_unix_ms <= now_ms)
+    cluster.expired_users.extend(map(_brief, expired))
+    del cluster.expired_users[: -defaults.USER_WARNINGS]
     retain_certificates(cluster, lambda each: each.not_after_unix_ms > now_ms)
 
 

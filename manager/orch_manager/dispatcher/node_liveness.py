@@ -16,7 +16,7 @@ from orch_manager.dispatcher.clones import Origin
 from orch_manager.dispatcher.distribution import Distributor
 from orch_manager.dispatcher.heartbeat_deadlines import Liveness
 from orch_manager.dispatcher.leases import Leases
-from orch_manager.dispatcher.node_status import must_withhold_shortages, write_down, write_ready
+from orch_manager.dispatcher.node_status import write_down, write_ready
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
@@ -30,7 +30,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
-from orch_model.compatibility import is_newer
+from orch_model.compatibility import OLDEST_AGENT_PROTOCOL_VERSION, OLDEST_AGENT_RELEASE, is_newer
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage
 from orch_proto.objects_pb2 import (
@@ -214,7 +214,8 @@ class SessionRegistry:
         Raises:
             Unavailable: this manager is not the leader.
             NotFound: the node is not in the cluster.
-            FailedPrecondition: the agent has seen a newer term, is a clone, or has another node's data-path address.
+            FailedPrecondition: the agent is too old, has seen a newer term, is a clone, or has another node's
+                data-path address.
         """
         if not self.is_leader:
             raise Unavailable("cannot attach here", "this manager is not the leader", "attach to the leader")
@@ -224,6 +225,7 @@ class SessionRegistry:
         if (node := self.store.get(Node, node_id)) is None:
             advice = "join the cluster again: orch cluster join"
             raise NotFound(f"cannot attach node {node_id}", "it is not in the cluster", advice)
+        _check_agent_version(node_id, description)
         origin = self._origin(node_id, address)
         current = self.sessions.pop(node_id, None)
         if current is not None:
@@ -239,7 +241,7 @@ class SessionRegistry:
                 return conflict, ()
             return "", keep_tasks(transaction, node_id, running)
 
-        unwritten = (description, address) if must_withhold_shortages(self.store, description) else None
+        unwritten = None
         try:
             while True:
                 reason, running = await self.store.update(write, reason="node attached")
@@ -258,7 +260,6 @@ class SessionRegistry:
             self.distributor.feed,
             session_id[-8:],
             self._leadership_id,
-            description=description,
             topic_digests=topic_digests,
         )
         session = AgentSession(session_id, node_id, assignments)
@@ -299,19 +300,18 @@ class SessionRegistry:
             raise FailedPrecondition(f"cannot attach node {node_id}", why, advice)
 
     async def describe(self, session: AgentSession, description: NodeDescription | None = None) -> None:
-        """Stores a new description from an agent, or else the one that could not be stored in full earlier."""
+        """Stores a new description from an agent, or else the one that could not be stored earlier."""
         unwritten, address = session.unwritten or (None, "")
         description = description or unwritten
         if description is None:
             return
         write = partial(write_ready, node_id=session.node_id, description=description, address=address)
-        is_partial = must_withhold_shortages(self.store, description)
         try:
             reason = await self.store.update(write, reason="node described")
         except DatastoreError:
             session.unwritten = description, address
         else:
-            session.unwritten = (description, address) if is_partial else None
+            session.unwritten = None
             self._raise_on_conflict(session.node_id, reason)
 
     def unregister(self, session: AgentSession) -> None:
@@ -397,6 +397,17 @@ class SessionRegistry:
             self.arrivals.forget(node_id)
             _log.warning("node.down", node=node_id, reason=why)
             self._end_session(node_id, why, reconnect=reconnect)
+
+
+def _check_agent_version(node_id: str, description: NodeDescription) -> None:
+    """Refuses an agent that is too old, because it would ignore parts of its assignments, such as access rules."""
+    engine = description.engine
+    if engine.version and engine.protocol_version < OLDEST_AGENT_PROTOCOL_VERSION:
+        raise FailedPrecondition(
+            f"cannot attach node {node_id}",
+            f"it runs orch {engine.version}, and this cluster needs {OLDEST_AGENT_RELEASE} or later",
+            f"install orch {OLDEST_AGENT_RELEASE} on this node and restart orchd, then run `orch node upgrade`",
+        )
 
 
 def _manager_address(node: StoreObject | None) -> str:

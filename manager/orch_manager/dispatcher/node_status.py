@@ -6,9 +6,7 @@ from orch_manager.dispatcher.data_paths import conflict_reason, drop_taken_key
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state.node_names import check_node_name, rename_notice, set_node_message
 from orch_manager.state.owners import owner_by_name
-from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     Node,
@@ -57,7 +55,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     if node.status.state != NodeState.NODE_STATE_READY:
         node.status.state = NodeState.NODE_STATE_READY
         node.status.since_unix_ms = transaction.now_unix_ms
-    _set_notice(transaction, node, reported, key_notice)
+    _set_notice(node, reported, key_notice)
     if node.SerializeToString(deterministic=True) != before:
         transaction.update(node)
     return ""
@@ -72,24 +70,14 @@ def _reopen_volumes(transaction: Transaction, node_id: str) -> None:
             transaction.update(copy)
 
 
-def must_withhold_shortages(reader: StoreReader, description: NodeDescription) -> bool:
-    """Returns whether a description has shortages or other findings at which a manager of 0.1.0 would stop."""
-    has_findings = bool(description.shortages or description.btrfs_problem or description.firewall_problem)
-    return has_findings and not is_converted(cluster_of(reader))
-
-
 def _accept_shortages(transaction: Transaction, description: NodeDescription) -> None:
     """Records who may see the name of each consumer, whatever the node claims."""
-    if must_withhold_shortages(transaction, description):
-        description.ClearField("shortages")
-        description.ClearField("btrfs_problem")
-        description.ClearField("firewall_problem")
     for shortage in description.shortages:
         for consumer in shortage.consumers:
             consumer.team = owner_by_name(transaction, Volume if consumer.kind == "volume" else Service, consumer.name)
 
 
-def _set_notice(transaction: Transaction, node: Node, reported: str, key_notice: str) -> None:
+def _set_notice(node: Node, reported: str, key_notice: str) -> None:
     """Notes which part of a node's description the leader has ignored, and audits that once."""
     notice = key_notice or rename_notice(node, reported)
     if notice and notice != node.status.message:
@@ -97,8 +85,7 @@ def _set_notice(transaction: Transaction, node: Node, reported: str, key_notice:
             _record_refusal(node, "connect {}", Denial.ADDRESS)
         else:
             _record_refusal(node, "rename {}", Denial.HOST_NAME)
-    is_about_name = notice and not key_notice
-    if is_about_name and is_converted(cluster_of(transaction)):  # a manager of 0.1.0 stops at an unknown field
+    if notice and not key_notice:
         set_node_message(node, notice, reported_hostname=reported)
     else:
         set_node_message(node, notice)

@@ -13,7 +13,6 @@ from typing import TypeVar
 
 from orch_manager.notifications.decisions import Timers, decide, root_key
 from orch_manager.notifications.messages import messages_for
-from orch_model.compatibility import is_converted
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_proto.objects_pb2 import Announcement, Cluster, Destination, Notification, NotificationRecord
 
@@ -41,10 +40,6 @@ def decide_for_all(
         cleared=_merged({key: each.cleared for key, each in decisions.items()}),
         outbox=sorted(messages, key=lambda message: message.type != "success"),
     )
-    if not is_converted(cluster):  # A manager of 0.1.0 stops at an unknown field. All its destinations are alike.
-        for announced in (*new.open, *new.cleared):
-            announced.ClearField("destination_ids")
-            announced.ClearField("summary")
     return new, {key: each.timers for key, each in decisions.items() if each.timers}
 
 

@@ -19,9 +19,8 @@ from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.task_states import is_serving
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import served_routes
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
@@ -211,7 +210,7 @@ class RequestJudge:
 
     def _judge(self, transaction: Transaction, service: Service) -> None:
         comparison = self._compare(transaction, service)
-        if fails_requests(service) or not is_converted(cluster_of(transaction)):  # a failure could not be stored yet
+        if fails_requests(service):
             return
         figures = comparison.failure()
         baseline = comparison.baseline()

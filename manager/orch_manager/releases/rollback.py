@@ -14,8 +14,7 @@ from orch_manager.state.containers import taken_ports
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.compatibility import is_converted
+from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import protocol_name
 from orch_model.services import effects
 from orch_model.services.modes import is_scheduled
@@ -109,9 +108,8 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     status.started_at_unix_ms = now_ms
     status.completed_at_unix_ms = 0
     status.is_automatic_rollback = True
-    if is_converted(cluster_of(reader)):
-        keep_entrances(edited, service)
-        restore_given_targets(edited, service.previous.spec)
+    keep_entrances(edited, service)
+    restore_given_targets(edited, service.previous.spec)
     return edited
 
 

@@ -13,9 +13,8 @@ from orch_manager.releases.stack_outcomes import is_on_trial
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
@@ -67,8 +66,6 @@ def record_verdict(
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
     if verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and can_become_stable:
         edited.stable_revision = service.revision
-    if not is_converted(cluster_of(transaction)):
-        edited.ClearField("trial")  # the store would not keep it, so it would be written again and again
     if edited != service:
         transaction.stage(edited)
     return verdict.review_at_ms

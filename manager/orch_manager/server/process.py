@@ -80,7 +80,6 @@ from orch_manager.state.census import Census
 from orch_manager.store.store import Store
 from orch_manager.upgrade.converter import Converter
 from orch_manager.upgrade.gate import UpgradeGate
-from orch_manager.upgrade.old_clients import OldClientCheck
 from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
@@ -316,7 +315,7 @@ class Manager:
             ListenOptions(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
             all_servicers=self._add_all,
             joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),
-            interceptors=[StateRequired(self.store), OldClientCheck(self.store), *interceptors],
+            interceptors=[StateRequired(self.store), *interceptors],
             observer=self.metrics.rpc_served,
             nodes=lambda: self.store.counts()[Node],
         )

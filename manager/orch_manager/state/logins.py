@@ -6,11 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.state.queries import name_of
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.images.registries import login_name, registry_of
-from orch_model.labels import is_obsolete
 from orch_proto.node_pb2 import ImagePullCall, ImagePushCall, ImageResolveCall, RegistryLogin
 from orch_proto.objects_pb2 import Login, Secret, Service, Stack
 
@@ -28,18 +26,10 @@ def find_owner(reader: StoreReader, owner_id: str) -> Stack | Service | None:
     return reader.get(Stack, owner_id) or reader.get(Service, owner_id)
 
 
-def get_login(reader: StoreReader, object_id: str) -> Login | None:
-    """Returns a login by its ID, also while it waits for its conversion."""
-    login = reader.get(Login, object_id)
-    if login is None and not is_converted(cluster_of(reader)):
-        return _unconverted_login(reader, object_id)
-    return login
-
-
 def login_for(reader: StoreReader, image: str, owner_id: str) -> Login | None:
     """Returns the owner's login for an image's registry, or else the cluster's. If None, nodes use their own."""
     registry = registry_of(image)
-    return get_login(reader, login_id(owner_id, registry)) or get_login(reader, login_id(CLUSTER, registry))
+    return reader.get(Login, login_id(owner_id, registry)) or reader.get(Login, login_id(CLUSTER, registry))
 
 
 def credentials_for(
@@ -76,35 +66,9 @@ def write_logins(transaction: Transaction, owner_id: str, logins: Iterable[Regis
 
 
 def as_assigned(reader: StoreReader, login: Login) -> Secret:
-    """Returns a login in the form in which nodes of every version receive it."""
+    """Returns a login in the form in which nodes receive it."""
     owner = find_owner(reader, login.owner_id)
     secret = Secret(id=login.id, meta=login.meta, stack_id=owner.id if isinstance(owner, Stack) else "")
     secret.spec.annotations.name = login_name(login.registry, name_of(owner) if owner else "")
     secret.spec.registry, secret.spec.data = login.registry, login.credentials
     return secret
-
-
-# ---- the state of 0.1.0, where a login is a secret that is named after its owner ---------------------
-
-
-def unconverted_logins(reader: StoreReader) -> list[Login]:
-    """Returns the logins that are still stored as secrets, without those that were replaced or have no owner."""
-    registries = sorted({secret.spec.registry for secret in reader.all(Secret) if secret.spec.registry})
-    owner_ids = [CLUSTER, *(stack.id for stack in reader.all(Stack))]
-    owner_ids += [service.id for service in reader.all(Service) if not service.stack_id]
-    found = (_unconverted_login(reader, login_id(owner, registry)) for registry in registries for owner in owner_ids)
-    return [login for login in found if login is not None]
-
-
-def _unconverted_login(reader: StoreReader, object_id: str) -> Login | None:
-    owner_id, _, registry = object_id.partition("/")
-    owner = find_owner(reader, owner_id)
-    if owner is None and owner_id != CLUSTER:
-        return None
-    for secret in reader.find(Secret, name=login_name(registry, name_of(owner) if owner else "")):
-        # A stack and a service can have the same name.
-        is_owners = owner is None or isinstance(owner, Stack) == bool(secret.stack_id)
-        if is_owners and secret.spec.registry == registry and not is_obsolete(secret):
-            data = secret.spec.data
-            return Login(id=object_id, meta=secret.meta, owner_id=owner_id, registry=registry, credentials=data)
-    return None

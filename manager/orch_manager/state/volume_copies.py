@@ -19,17 +19,16 @@ from typing import Final
 from orch_manager.state import task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.access.teams import has_quota, starts_with_team
-from orch_model.compatibility import is_converted, schema_of
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task, Volume, VolumeCopy, VolumeHold, VolumeReplicas
+from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeHold, VolumeReplicas
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import VolumeCopyState
 from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
@@ -120,11 +119,6 @@ def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> Volum
     is_mounted = bool(found.used_by) and not found.is_kept
     has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not is_mounted
     return LEFT_BEHIND if has_unknown_data and _successors(reader, found.name) else copy.state
-
-
-def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
-    """Returns how a diverged copy is stored. The state of 0.1.0 calls it superseded until it is converted."""
-    return SUPERSEDED if schema_of(cluster) == 1 else DIVERGED
 
 
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
@@ -320,11 +314,11 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     copy.is_subvolume = found.is_subvolume
     successors = _successors(transaction, found.name)
     if found.superseded_below:
-        copy.state = diverged_state(cluster_of(transaction))
+        copy.state = DIVERGED
         copy.generation = found.superseded_below - 1
     elif found.is_kept and any(other.generation for other in successors):
         # An import or a move has replaced it, and its host was removed before it could learn that.
-        copy.state = diverged_state(cluster_of(transaction))
+        copy.state = DIVERGED
     elif not found.is_empty:
         copy.state = LEFT_BEHIND if successors else CURRENT
         copy.is_shared = True
@@ -333,7 +327,7 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
 
 def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) -> None:
     """Records that a node refuses a current copy, unless the record has changed since the node was asked."""
-    if transaction.get(VolumeCopy, stored.id) == stored and diverged_state(cluster_of(transaction)) == DIVERGED:
+    if transaction.get(VolumeCopy, stored.id) == stored:
         copy = copy_of(stored)
         copy.superseded_below = below
         transaction.update(copy)
@@ -394,12 +388,11 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
 
 def predecessors_after_loss(reader: StoreReader, lost: VolumeCopy) -> list[VolumeCopy]:
     """Returns the records that change when a copy is lost: those that it superseded may be all that is left of it."""
-    state = diverged_state(cluster_of(reader))
-    if lost.state in (SUPERSEDED, UNUSED) or state != DIVERGED:
+    if lost.state in (SUPERSEDED, UNUSED):
         return []
     copies = [copy_of(copy) for copy in copies_of(reader, lost.volume) if copy.state == SUPERSEDED]
     for copy in copies:
-        copy.state = state
+        copy.state = DIVERGED
     return copies
 
 
@@ -503,9 +496,6 @@ def _editable(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy:
 
 
 def _save(transaction: Transaction, copy: VolumeCopy) -> None:
-    if (copy.is_unconfirmed or copy.is_subvolume) and not is_converted(cluster_of(transaction)):
-        # A node's report sets these, and a manager of 0.1.0 would stop at the record that clears them.
-        copy.is_unconfirmed = copy.is_subvolume = False
     stored = transaction.get(VolumeCopy, copy.id)
     if stored is None:
         transaction.create(copy)

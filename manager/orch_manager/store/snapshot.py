@@ -11,12 +11,11 @@ from google.protobuf.message import DecodeError
 
 from orch_manager.store import records
 from orch_manager.store.errors import SnapshotUnreadable
-from orch_manager.store.old_services import from_old_form, without_new_fields
 from orch_manager.store.schema import KINDS, StoreObject, copy_of, unwrap, wrap
 from orch_manager.store.tables import State, cluster_of
-from orch_model.compatibility import SCHEMA_VERSION, is_converted, schema_of
+from orch_model.compatibility import SCHEMA_VERSION, schema_of
 from orch_proto.defaults import TRANSACTION_BYTES
-from orch_proto.objects_pb2 import Cluster, Object, Service, StoreChange, StoreSnapshotHeader, Task
+from orch_proto.objects_pb2 import Object, Service, StoreChange, StoreSnapshotHeader, Task
 
 _LENGTH = struct.Struct(">I")
 #: Neither an object nor the header's fragments can be larger than a transaction.
@@ -30,11 +29,9 @@ def snapshot_writer(
 
     Stored objects are immutable, so a list of them is a consistent view.
     """
-    # Until the state is converted, managers of the earlier release must be able to read its snapshots and backups.
     cluster = cluster_of(state)
-    tasks = state.all(Task) if is_converted(cluster) else []
-    whole_kinds = [kind for kind in KINDS if kind is not Task] if tasks else KINDS
-    items = [item for kind in whole_kinds for item in state.all(kind)]
+    tasks = state.all(Task)
+    items = [item for kind in KINDS if kind is not Task for item in state.all(kind)]
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(
@@ -48,11 +45,7 @@ def snapshot_writer(
         _put(stream, header.SerializeToString())
         for item in items:
             wrapper = Object()
-            if isinstance(item, Service) and not is_converted(cluster):
-                # 0.1.0 would keep the fields that it does not know, and show the passwords in them.
-                wrap(without_new_fields(item), wrapper)
-            else:
-                wrap(item, wrapper)
+            wrap(item, wrapper)
             _put(stream, wrapper.SerializeToString())
         services = _services(items)
         for task in tasks:
@@ -80,8 +73,6 @@ def read_snapshot(stream: BinaryIO) -> tuple[StoreSnapshotHeader, Sequence[Store
         raise SnapshotUnreadable(str(error)) from error
     if stream.read(1):
         raise SnapshotUnreadable(f"unexpected bytes follow its {len(items)} objects")
-    if any(isinstance(item, Cluster) and not is_converted(item) for item in items):
-        items = [from_old_form(item) if isinstance(item, Service) else item for item in items]
     return header, items
 
 

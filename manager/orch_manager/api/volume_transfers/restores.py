@@ -12,7 +12,7 @@ from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.backups.records import predates_removal, record_of, volume_exists
-from orch_manager.backups.steps import BackupSteps, require_backup_support
+from orch_manager.backups.steps import BackupSteps, require_node_up
 from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.state.backups import settings_of
 from orch_manager.state.owners import owner_by_name
@@ -234,7 +234,7 @@ class Restore(Transfer):
         await self._wait_for_users(plan, replaced)
 
     async def _check_node(self, plan: Plan) -> None:
-        require_backup_support(self._store, plan.what, plan.target)
+        require_node_up(self._store, plan.what, plan.target)
         await self._check_companions(plan)
 
     async def _open_writers(

@@ -13,7 +13,6 @@ from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.services.job_completions import is_attempt
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.restart import history_needed
@@ -121,7 +120,7 @@ def _record_removal(transaction: Transaction, run: Task) -> None:
     """Lets a node delete the files of a removed container, even if it first hears of that from another leader."""
     container = transaction.get(Service, run.service_id)
     is_removed = container is not None and container.pending_delete
-    if not is_removed or transaction.get(Node, run.node_id) is None or not is_converted(cluster_of(transaction)):
+    if not is_removed or transaction.get(Node, run.node_id) is None:
         return
     record = copy_of(transaction.get(RemovedContainers, run.node_id) or RemovedContainers(id=run.node_id))
     if run.service_id not in record.service_ids:

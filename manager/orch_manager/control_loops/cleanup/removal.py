@@ -11,17 +11,16 @@ from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
+from orch_manager.state.queries import name_of
 from orch_manager.state.stack_volumes import copies_left_by
 from orch_manager.state.volume_copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
 from orch_model.services.releases import active_specs
 from orch_proto.objects_pb2 import (
-    Cluster,
     Config,
     Login,
     Network,
@@ -48,8 +47,6 @@ class RemovalLoop:
         self._holders: set[str] = set()
         #: The names of the removed nodes whose copies of volumes have yet to be dealt with, by ID.
         self._removed_nodes: dict[str, str] = {}
-        #: Those with a loss that cannot be recorded until the state is converted.
-        self._postponed: dict[str, str] = {}
 
     def reset(self, reader: StoreReader) -> None:
         """Schedules a full scan, in case a removal was interrupted."""
@@ -71,11 +68,8 @@ class RemovalLoop:
             self._dirty |= new.pending_delete or new.spec.ingress
         elif isinstance(new, (Secret, Config)):
             self._dirty |= is_obsolete(new)
-        elif new is None and isinstance(old, Node):
-            self._removed_nodes[object_id] = old.description.hostname or object_id
-        elif kind is Cluster:
-            self._removed_nodes |= self._postponed
-            self._postponed = {}
+        elif kind is Node and old is not None and new is None:
+            self._removed_nodes[object_id] = name_of(old) or object_id
 
     def has_work(self) -> bool:
         """Returns whether anything may be ready for deletion."""
@@ -141,12 +135,10 @@ class RemovalLoop:
                     transaction.stage(predecessor)
                 if not transaction.has_room():
                     return
-                if not is_lost_with_node(transaction, copy):
-                    transaction.stage_delete(VolumeCopy, copy.id)
-                elif is_converted(cluster_of(transaction)):
+                if is_lost_with_node(transaction, copy):
                     transaction.stage(as_lost(copy, name))
                 else:
-                    self._postponed[node_id] = name
+                    transaction.stage_delete(VolumeCopy, copy.id)
         self._removed_nodes.clear()
 
     def _delete_unless_held(self, transaction: Transaction, item: StoreObject, holder_id: str | None) -> None:
@@ -219,8 +211,6 @@ def _leave_copies(transaction: Transaction, service: Service) -> bool:
 
 def _mark_copies(transaction: Transaction, stack: Stack) -> bool:
     """Notes on copies of volumes how a removed stack has declared them. Returns whether they all fitted."""
-    if not is_converted(cluster_of(transaction)):
-        return True
     for copy in copies_left_by(transaction, stack):
         if not transaction.has_room():
             return False

@@ -17,9 +17,7 @@ from orch_manager.releases import dependencies
 from orch_manager.releases.pods import pod_obstacle, rollout_members, waiting_together
 from orch_manager.releases.stops import with_start_checked
 from orch_manager.state.pods import pod_services
-from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
 from orch_model.services.releases import ROLLING, UNFINISHED
 from orch_model.services.revisions import is_waiting, waits_for_data
@@ -130,7 +128,7 @@ def _data_obstacle(transaction: Transaction, service: Service) -> Wait | None:
     if service.update_status.state not in UNFINISHED or service.is_skipped:
         return None
     has_data = any(map(follows_data, pod_services(transaction, service)))
-    return wait_for_data(transaction, service) if has_data and is_converted(cluster_of(transaction)) else None
+    return wait_for_data(transaction, service) if has_data else None
 
 
 def _counts_node(transaction: Transaction, service: Service, node_id: str, tasks: Sequence[Task]) -> bool:

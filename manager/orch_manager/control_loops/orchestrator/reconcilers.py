@@ -27,7 +27,6 @@ from orch_manager.releases.service_outcomes import needs_verdict, record_verdict
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
-from orch_model.compatibility import is_converted
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
@@ -135,7 +134,7 @@ def _reconcile_skipped(turn: Turn) -> None:
 def _record_completion(turn: Turn) -> None:
     """Stores whether a service has turned out to be a one-shot task or a server. See `releases.completed_work`."""
     service = turn.service
-    if is_standalone(service) or not may_complete(service) or not is_converted(cluster_of(turn.transaction)):
+    if is_standalone(service) or not may_complete(service):
         return
     tasks = turn.context().tasks
     if service.has_completed:

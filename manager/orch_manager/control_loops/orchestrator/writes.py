@@ -21,9 +21,7 @@ from orch_manager.releases.rollback import with_automatic_rollback
 from orch_manager.releases.stack_outcomes import set_outcome
 from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import has_fallback, is_waiting, without_candidate
 from orch_model.services.standalone_runs import carry_over
@@ -90,8 +88,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
     task.restart_count = action.restart_count
-    # Before the conversion, a manager of 0.1.0 may take over, and would start the task without confirming it.
-    task.is_provisional = job_starts.has_limited_attempts(task) and is_converted(cluster_of(transaction))
+    task.is_provisional = job_starts.has_limited_attempts(task)
     task.stop_first_reason = action.stop_first_reason
     task.partner_task_id = action.partner_task_id
     task.status.message = action.reason

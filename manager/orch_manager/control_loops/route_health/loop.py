@@ -13,9 +13,8 @@ from orch_manager.state.faults import attempt
 from orch_manager.state.queries import name_of
 from orch_manager.state.route_results import HostAndPath, Results, ResultTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
-from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import is_converted
 from orch_model.ingress.guards import assigned_routes
 from orch_model.services.modes import desired_tasks
 from orch_model.services.pods import partner_of
@@ -146,7 +145,7 @@ class RouteJudge:
         if incidents:
             self._drop_obsolete(transaction, service, incidents)
         verdicts = [each.verdict for _, each in sorted(incidents.items()) if each.verdict is not None]
-        if verdicts != list(service.failing_routes) and is_converted(cluster_of(transaction)):
+        if verdicts != list(service.failing_routes):
             edited = copy_of(service)
             del edited.failing_routes[:]
             edited.failing_routes.extend(verdicts)

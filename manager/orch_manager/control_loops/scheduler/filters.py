@@ -11,7 +11,6 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
 from orch_manager.state.image_platforms import Platforms, platforms_of
 from orch_model.access import privileges
-from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.devices import claim
 from orch_model.generic_resources import demands
 from orch_model.images.platforms import ImagePlatform, can_run, has_variant
@@ -52,8 +51,6 @@ class Requirements:
     privileges: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     volume_plugin: str = ""
-    #: The lowest agent protocol version, and the feature that requires it.
-    protocol: tuple[int, str] = (0, "")
     #: The task is a container for one node, whose availability does not matter then.
     is_pinned: bool = False
     #: One of the tasks, if their host name depends on the node.
@@ -81,7 +78,6 @@ class Requirements:
             max_replicas_per_node=placement.max_replicas_per_node,
             image_platforms=platforms_of(task.spec),
             privileges=privileges.required_by_task(task),
-            protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
         )
@@ -145,12 +141,6 @@ def _lacking(own: Platform, offered: Platforms) -> ImagePlatform:
     return ImagePlatform.single(own.os, own.architecture)
 
 
-def _version(requirements: Requirements, info: NodeInfo) -> str:
-    version, feature = requirements.protocol
-    is_too_old = version and is_older_than(info.node.description.engine, version)
-    return f"orch needs an upgrade for {feature}" if is_too_old else ""
-
-
 def _policy(requirements: Requirements, info: NodeInfo) -> str:
     if not requirements.privileges:
         return ""
@@ -197,7 +187,6 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("plugin", _plugin),
     ("constraint", _constraints),
     ("platform", _platform),
-    ("version", _version),
     ("policy", _policy),
     ("network", _networks),
     ("hostname", _hostname),
