@@ -76,8 +76,6 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   compile() { "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true; }
   compile
   pip wheel --no-index --no-deps --no-build-isolation --wheel-dir "$scratch" .
-  # Before 0.1.0 the distribution was called orch. Both would own the same files.
-  if compgen -G "$venv/lib/*/site-packages/orch-[0-9]*.dist-info" >/dev/null; then pip uninstall --yes orch; fi
   pip install --no-compile --no-index --no-deps --force-reinstall "$scratch"/*.whl
   compile
   printf '%s' "$stamp" >"$venv/orch-stamp"

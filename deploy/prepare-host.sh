@@ -180,10 +180,6 @@ if [ "$installed_stamp" != "$stamp" ]; then
   bash deploy/install-locked.sh "$venv/bin/python" "${only[@]}"
   # pip would compile on one core. Like pip, ignore files that are not valid Python.
   "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true
-  # Before 0.1.0 the distribution was called orch. Both would own the same files.
-  if compgen -G "$venv/lib/*/site-packages/orch-[0-9]*.dist-info" >/dev/null; then
-    "$venv/bin/python" -I -m pip uninstall "${quiet[@]}" --yes orch
-  fi
   "$venv/bin/python" -I -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
   printf '%s' "$stamp" >"$venv/orch-stamp"
 fi

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.parser import Parser, global_parser, parse_global_options
-from orch_cli.substitutes import REMOVED, SUBSTITUTES
+from orch_cli.substitutes import SUBSTITUTES
 from orch_proto.version import VERSION
 from orch_support.text import did_you_mean
 
@@ -108,9 +108,6 @@ def parse(
     try:
         arguments = parser.parse_words(list(words), options_first=handler.options_first)
     except UsageError as error:
-        for word in words:
-            if removal := _removal(f"{group_name} {name} {word.partition('=')[0]}", EXIT_UNKNOWN_FLAG):
-                raise removal from error
         if error.status == EXIT_ERROR:
             error.status = handler.error_status
         raise
@@ -154,15 +151,8 @@ def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, 
     return root, leaves
 
 
-def _removal(words: str, status: int) -> UsageError | None:
-    """Returns the error for a command or flag that an earlier version had."""
-    return UsageError(f"`orch {words}` was removed", "", REMOVED[words], status=status) if words in REMOVED else None
-
-
 def _unknown(word: str, known: list[str], where: str) -> UsageError:
     words = f"{where} {word}".removeprefix("orch ")
-    if removal := _removal(words, EXIT_ERROR):
-        return removal
     flag = word.startswith("-")
     prefix = "" if where == "orch" else f"{where}: "  # every error already starts with "orch"
     what = f"{prefix}{'flag' if flag else 'command'} {word!r} is unknown"

@@ -37,27 +37,3 @@ SUBSTITUTES: Final = {
     "volume backup": "use `orch backup run VOLUME`, or `orch volume export` for an archive",
     "volume update": "volumes cannot be changed; make a new one with `orch volume create`",
 }
-
-_ALLOW: Final = "use `orch team set TEAM --allow PRIVILEGE`; administrators' own stacks need no permission"
-_DENY: Final = "start a node with `orchd --deny PRIVILEGE` to refuse a privilege to everyone"
-_REVOKE: Final = "use `orch team set TEAM --allow-rm PRIVILEGE`"
-#: Advice for the commands and flags of 0.1.0, keyed in the same way.
-REMOVED: Final = {
-    "cluster policy": "`orch team inspect TEAM` shows what a team may use, `orch node inspect NODE` what a node denies",
-    "cluster update --allow": _ALLOW,
-    "cluster update --deny": _DENY,
-    "cluster update --no-strict-policy": _ALLOW,
-    "cluster update --policy-rm": _REVOKE,
-    "cluster update --strict-policy": _DENY,
-    "cluster user add --stack-prefix": "use `orch team set TEAM`, then `orch cluster user add NAME --team TEAM`",
-    "domain grant": "use `orch team set TEAM --domain DOMAIN`; `orch team inspect TEAM` lists the domains",
-    "domain revoke": "use `orch team set TEAM --domain-rm DOMAIN`",
-    "network share": "use `orch team set TEAM --network NETWORK`",
-    "network unshare": "use `orch team set TEAM --network-rm NETWORK`",
-    "node update --allow": _ALLOW,
-    "node update --deny": _DENY,
-    "node update --policy-rm": _REVOKE,
-    "quota": "use `orch team set TEAM --tasks COUNT --memory SIZE --ports LIST`; `orch team ls` shows the usage",
-    "stack grant": _ALLOW,
-    "stack revoke": _REVOKE,
-}

@@ -17,7 +17,7 @@ from orch_compose.predefined import is_dotenv_disabled, listed
 from orch_compose.sources import DOTENV, SourceReader
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.nodes import to_plain
-from orch_compose.syntax.report import ComposeError, Problem, Report
+from orch_compose.syntax.report import Problem, Report
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument, NotFound
 
@@ -28,18 +28,17 @@ _DEFAULT_FILES: Final = (*_OWN_FILES, *_COMPOSE_FILES)
 
 
 class StackSources(NamedTuple):
-    """The input of the loader, and `LoadedStack.former_name`."""
+    """The input of the loader."""
 
     files: list[SourceFile]
     options: LoadOptions
-    former_name: str
 
 
 def load(sources: StackSources, *, check_only: bool) -> LoadedStack:
     """Returns the result of `load_stack`. Raises `ComposeError`."""
     if check_only:
         return loader.build_stack(loader.load_model(sources.files, sources.options), "", check_only=True)
-    return loader.load_stack(sources.files, sources.options)._replace(former_name=sources.former_name)
+    return loader.load_stack(sources.files, sources.options)
 
 
 def check(sources: StackSources) -> tuple[dict[str, Any], tuple[Problem, ...]]:
@@ -74,15 +73,7 @@ def read_sources(
         sources = [_read(file) for file in files]
     else:
         sources, options = _find_files(options, report)
-    former_name = ""
-    if not name and options != given:
-        former = _name_without_variables(sources, given, were_named=bool(files))
-        if former and former != loader.read_stack_name(sources, options):
-            former_name = former
-            why = f"without COMPOSE_FILE, COMPOSE_ENV_FILES and COMPOSE_DISABLE_ENV_FILE, it is {former}"
-            advice = f"keep that with --stack {former}, or pass the new name"
-            report.warn(None, "name", "a variable changes the stack's name", why, advice)
-    return StackSources(sources, options._replace(warnings=tuple(report.warnings)), former_name)
+    return StackSources(sources, options._replace(warnings=tuple(report.warnings)))
 
 
 def _with_env_files(options: LoadOptions, report: Report) -> LoadOptions:
@@ -123,17 +114,6 @@ def _find_files(options: LoadOptions, report: Report) -> tuple[list[SourceFile],
         advice = f"use -c {default} -c {override}, or only -c {default}"
         report.warn(None, override, "it is not merged, unlike in Compose", "", advice)
     return [_read(default)], options
-
-
-def _name_without_variables(sources: list[SourceFile], given: LoadOptions, *, were_named: bool) -> str:
-    """Returns the stack's name in orch 0.1.0, where no variable selected files, or an empty string if it had none."""
-    try:
-        if were_named:
-            return loader.read_stack_name(sources, given)
-        default = _first_existing(_DEFAULT_FILES)
-        return loader.read_stack_name([_read(default)], given) if default else ""
-    except (ComposeError, InvalidArgument):
-        return ""
 
 
 def _variables(options: LoadOptions, report: Report) -> dict[str, str]:

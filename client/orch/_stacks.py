@@ -137,7 +137,6 @@ class Stacks(Objects[Stack]):
         """
         started_at_unix_ms = now_unix_ms()
         loaded = await self._loaded(stack)
-        await self._refuse_renaming(loaded)
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await plan_builds(self._connection, loaded.builds, always=build)
         if confirm is not None:
@@ -262,7 +261,6 @@ class Stacks(Objects[Stack]):
     ) -> PlanStackResponse:
         """Returns what `deploy` would change and where new tasks would run. It has the same arguments and errors."""
         loaded = await self._loaded(stack)
-        await self._refuse_renaming(loaded)
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
         request.images_to_build.extend(built_references(request.spec, builds))
@@ -508,17 +506,3 @@ class Stacks(Objects[Stack]):
         for warning in loaded.warnings:
             self._connection.on_notice(Notice(str(warning)))
         return loaded
-
-    async def _refuse_renaming(self, stack: LoadedStack) -> None:
-        """Keeps a command that deployed a stack with orch 0.1.0 from starting a second one, with empty volumes."""
-        old = stack.former_name
-        new = stack.spec.name
-        if not old:
-            return
-        existing = {item.annotations.name for item in await self.list(brief=True)}
-        if old in existing and new not in existing:
-            raise FailedPrecondition(
-                f"cannot deploy stack {new}",
-                f"only a COMPOSE_ variable gives it that name, and it may already run as {old}",
-                f"update that stack with --stack {old}, or create a second one with --stack {new}",
-            )

@@ -119,8 +119,8 @@ async def read_requests(connection: Connection, call: UsageCall, span_ms: int) -
 
 def _add_requests(totals: list[list[float]], result: NodeCallResult) -> None:
     """Adds one node's columns, or raises `ValueError` with the reason why it has none."""
-    if not result.usage.counts_requests:
-        raise ValueError(result.error.message or "its version of orch keeps no history of requests")
+    if result.HasField("error"):
+        raise ValueError(result.error.message)
     if not result.usage.series:
         return
     series = result.usage.series[0]

@@ -27,7 +27,5 @@ class LoadedStack(NamedTuple):
     name_source: NameSource
     #: The full names of the services whose profiles are not active. A deploy neither changes nor prunes them.
     inactive_services: tuple[str, ...] = ()
-    #: The name that the stack would have without Compose's variables that select files, if it differs.
-    former_name: str = ""
     #: The file and line of each route, by host and path.
     route_marks: Mapping[str, Mark] = {}

@@ -8,7 +8,6 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from orch_model.access.teams import starts_with_team
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.version import VERSION
@@ -23,8 +22,6 @@ AGENT_PROTOCOL_VERSION: Final = 5
 #: The oldest protocol version that a leader accepts, and the release that introduced it. Change them together.
 OLDEST_AGENT_PROTOCOL_VERSION: Final = 5
 OLDEST_AGENT_RELEASE: Final = "0.2.0"
-#: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
-USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _NAMED_NODES: Final = 7
 
@@ -82,11 +79,6 @@ def with_versions(nodes: Sequence[Node]) -> str:
         for node in nodes
     )
     return first_few(names, _NAMED_NODES)
-
-
-def prefix_covers(prefix: str, name: str) -> bool:
-    """Returns whether a stack prefix of 0.1.0 covered a name. Unlike a team's name, it could end with a separator."""
-    return name.startswith(prefix) if prefix.endswith(("-", "_")) else starts_with_team(name, prefix)
 
 
 def has_unknown_fields(message: Message) -> bool:

@@ -89,7 +89,7 @@ def _what_happened(event: ClusterEvent) -> str:
 def added_reason(event: ClusterEvent) -> str:
     """Returns an event's reason on one line, or "" if it only repeats what happened.
 
-    This compares wording, for display only. Stored events and the nodes of 0.1.0 give a task's message only as text.
+    This compares wording, for display only. Stored events have a task's message only as text.
     """
     reason = " ".join(event.reason.split())
     return "" if reason in _PLATITUDES or reason in _what_happened(event) else reason
@@ -107,8 +107,6 @@ def failure_text(task: Task) -> str:
             return f"exit code {exit_code} after a process ran out of memory"
         return f"exit code {exit_code}"
     if status.reason == types.FAILURE_REASON_SIGNAL:
-        if exit_code not in SIGNAL_EXIT_CODES:  # 0.1.0 reports every code above 128 as a signal
-            return f"exit code {exit_code}"
         return f"exit code {exit_code} (signal {exit_code - 128})"
     return status.error or status.message
 

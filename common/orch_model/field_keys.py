@@ -11,7 +11,7 @@ from orch_proto import options_pb2
 INTERNAL_FIELDS: Final = frozenset(
     (
         "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
-        "secret_id", "config_id", "grants", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
+        "secret_id", "config_id", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
         "pod_version", "image_platforms",
         "certificate_id", "passwords_id", "team_constraints",
     )

@@ -14,16 +14,8 @@ PRUNED_LABEL: Final = "orch.pruned"
 KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
-#: On the cluster: an administrator has accepted what the conversion to teams has changed.
-UPGRADE_REVIEWED_LABEL: Final = "orch.upgrade-reviewed"
 
 
 def is_obsolete(item: Secret | Config) -> bool:
     """Returns whether the manager deletes a secret or config once nothing needs it."""
     return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
-
-
-def is_listed(item: Secret | Config) -> bool:
-    """Returns False for replaced or removed objects that await deletion, and for logins that await conversion."""
-    is_old_login = isinstance(item, Secret) and item.spec.registry
-    return not is_obsolete(item) and not is_old_login

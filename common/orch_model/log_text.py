@@ -1,4 +1,4 @@
-"""What it means that a log line contains a text. Nodes search with it, and clients check their answers."""
+"""What it means that a log line contains a text."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
 
 
 def without_team(caller: Caller) -> PermissionDenied:
-    """Returns the error for a deployer of 0.1.0 who has no team, or for a task that names a missing one."""
+    """Returns the error for a deployer who has no team, or for a task that names a missing one."""
     why = f"there is no team {caller.team}" if caller.team else "a deployer must belong to a team"
     advice = f"ask an admin to run: orch cluster user add {caller.id} --team TEAM"
     if caller.id.startswith("task:"):

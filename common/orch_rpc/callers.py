@@ -110,7 +110,7 @@ class Caller:
             "id": self.id,
             "cluster": self.cluster_id,
             "role": self.user_role or "",
-            "prefix": self.team,  # the key that managers of 0.1.0 read
+            "prefix": self.team,  # the key that managers of 0.2.0 read
             "not_after": self.not_after_unix_ms,
             "address": self.address,
             "serial": self.serial,

@@ -17,7 +17,7 @@ from orch_rpc.addresses import Address
 MANAGER_SERVER_NAME: Final = "manager.orch"
 #: The metadata of a call that a manager may serve from its own state, without a quorum.
 STALE_METADATA: Final = (("orch-stale", "1"),)
-#: Clients state their version after this in the header user-agent. 0.1.0 states none.
+#: Clients state their version after this in the header user-agent. Managers of 0.2.0 refuse some calls without it.
 USER_AGENT_PREFIX: Final = "orch/"
 #: What a stream may have in flight: 40 MiB a second with a round trip of 100 ms.
 _WINDOW_BYTES: Final = 4 << 20

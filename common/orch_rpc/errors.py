@@ -208,16 +208,10 @@ def _from_parts(kind: type[OrchError], details: str) -> OrchError:
     return kind(what, why, advice)
 
 
-def _has_parts(details: str) -> bool:
-    return "\n" in details
-
-
 def is_from_orch(error: grpc.aio.AioRpcError) -> bool:
     """Returns whether an orch server sent a status. gRPC itself uses the same codes for its own failures."""
     trailers: Any = error.trailing_metadata() or ()
-    if any(key == ORCH_ERROR_KEY for key, _ in trailers):
-        return True
-    return _has_parts(error.details() or "")  # a server of 0.1.0 sends no trailer, but encodes the parts
+    return any(key == ORCH_ERROR_KEY for key, _ in trailers)
 
 
 def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError:
@@ -229,7 +223,7 @@ def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError
         doing: the attempted action, such as "list the services". Used if the details do not come from orch.
     """
     kind = _BY_NAME.get(code.name, Internal)
-    if _has_parts(details) or not doing:
+    if "\n" in details or not doing:
         return _from_parts(kind, details or code.name.lower().replace("_", " "))
     if kind is Unavailable:
         explanation = explain_connection(details)

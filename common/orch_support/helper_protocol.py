@@ -89,9 +89,6 @@ class AgentChannel:
     @classmethod
     def inherited(cls) -> Self:
         """Returns the channel of a process that `start_helper` has started."""
-        if len(sys.argv) != 2 or not sys.argv[1].isdecimal():
-            # The installer replaces the files of a running daemon. One of 0.1.0 passes no socket, and shows this line.
-            sys.exit("orch has been upgraded, but the old daemon is still running; finish with orch node upgrade")
         return cls(socket.socket(fileno=int(sys.argv[1])))
 
     def send(self, message: Message) -> None:

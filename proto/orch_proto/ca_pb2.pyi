@@ -120,7 +120,7 @@ class IssueNodeCertificateRequest(_message.Message):
     """Lets a rejoining node keep its ID. The certificate may have expired, but the CSR must be signed with its key."""
     hostname: _builtins.str
     version: _builtins.str
-    """The node's version of orch. 0.1.0 sends none."""
+    """The node's version of orch."""
     def __init__(
         self,
         *,

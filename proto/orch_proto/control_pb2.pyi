@@ -3040,7 +3040,6 @@ class ClusterInfoResponse(_message.Message):
     LEFT_BEHIND_VOLUMES_FIELD_NUMBER: _builtins.int
     FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
-    UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
     FAILOVER_TROUBLES_FIELD_NUMBER: _builtins.int
     LEASED_VOLUMES_FIELD_NUMBER: _builtins.int
@@ -3100,10 +3099,6 @@ class ClusterInfoResponse(_message.Message):
         """The volumes among left_behind_volumes that have no copy which their users could mount."""
 
     @_builtins.property
-    def upgrade_findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___UpgradeFinding]:
-        """The first few, and only for administrators."""
-
-    @_builtins.property
     def troubled_backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.BackupRecord]:
         """The first few that the caller may see, of those that have failed, are damaged or are overdue."""
 
@@ -3161,7 +3156,6 @@ class ClusterInfoResponse(_message.Message):
         left_behind_volumes: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
         faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
-        upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
         failover_troubles: _abc.Iterable[Global___FailoverTrouble] | None = ...,
         leased_volumes: _abc.Iterable[_builtins.str] | None = ...,
@@ -3173,7 +3167,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3280,43 +3274,6 @@ class UncopiedImage(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UncopiedImage: _TypeAlias = UncopiedImage  # noqa: Y015
-
-@_typing.final
-class UpgradeFinding(_message.Message):
-    """Something that an upgrade has left for the administrators to do. See `ClusterProblem` for the fields."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    SUBJECT_FIELD_NUMBER: _builtins.int
-    SUMMARY_FIELD_NUMBER: _builtins.int
-    CAUSE_FIELD_NUMBER: _builtins.int
-    ADVICE_FIELD_NUMBER: _builtins.int
-    COMMAND_FIELD_NUMBER: _builtins.int
-    key: _builtins.str
-    subject: _builtins.str
-    """Such as "stack shop" or "user dave"."""
-    summary: _builtins.str
-    cause: _builtins.str
-    advice: _builtins.str
-    command: _builtins.str
-    def __init__(
-        self,
-        *,
-        key: _builtins.str = ...,
-        subject: _builtins.str = ...,
-        summary: _builtins.str = ...,
-        cause: _builtins.str = ...,
-        advice: _builtins.str = ...,
-        command: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "command", b"command", "key", b"key", "subject", b"subject", "summary", b"summary"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___UpgradeFinding: _TypeAlias = UpgradeFinding  # noqa: Y015
 
 @_typing.final
 class BackupRequest(_message.Message):

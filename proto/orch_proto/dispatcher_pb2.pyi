@@ -549,7 +549,7 @@ class RouteCounts(_message.Message):
     in_flight: _builtins.int
     """The requests that are open now."""
     successes: _builtins.int
-    """For a version: the responses that began with a status below 500. Nodes of 0.1.0 send none of these four."""
+    """For a version: the responses that began with a status below 500."""
     connection_errors: _builtins.int
     """For a version: those of the errors that are not a status from a task.
     For the route: the clients that left before a task was connected. They are not among the errors.
@@ -1501,22 +1501,11 @@ class AssignedPolicy(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CLUSTER_FIELD_NUMBER: _builtins.int
-    NODE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
-    QUOTAS_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
     data_path_port: _builtins.int
     """The overlay's UDP port, which builds must not reach; 0 for the default."""
-    @_builtins.property
-    def cluster(self) -> _specs_pb2.PolicyRules:
-        """`cluster`, `node` and `quotas` are for nodes of 0.1.0."""
-
-    @_builtins.property
-    def node(self) -> _specs_pb2.PolicyRules: ...
-    @_builtins.property
-    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Quota]: ...
     @_builtins.property
     def ingress(self) -> Global___AssignedIngress:
         """Present if this node is one of those that serve routes."""
@@ -1528,16 +1517,13 @@ class AssignedPolicy(_message.Message):
     def __init__(
         self,
         *,
-        cluster: _specs_pb2.PolicyRules | None = ...,
-        node: _specs_pb2.PolicyRules | None = ...,
         data_path_port: _builtins.int = ...,
-        quotas: _abc.Iterable[_specs_pb2.Quota] | None = ...,
         ingress: Global___AssignedIngress | None = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "ingress", b"ingress", "node", b"node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ingress", b"ingress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "ingress", b"ingress", "node", b"node", "quotas", b"quotas", "teams", b"teams"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "ingress", b"ingress", "teams", b"teams"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1679,26 +1665,6 @@ class ServiceEndpoints(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class PreviousPortsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
     class TargetsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -1752,8 +1718,6 @@ class ServiceEndpoints(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
     STACK_NAME_FIELD_NUMBER: _builtins.int
-    PREVIOUS_PORTS_FIELD_NUMBER: _builtins.int
-    PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     HAS_STANDBY_PORTS_FIELD_NUMBER: _builtins.int
     GUARDS_FIELD_NUMBER: _builtins.int
@@ -1773,7 +1737,6 @@ class ServiceEndpoints(_message.Message):
     """If it is not 0, the node reports held requests at once."""
     stack_name: _builtins.str
     """For the labels of metrics. Empty outside a stack."""
-    previous_spec_version: _builtins.int
     has_standby_ports: _builtins.bool
     """An ingress port is about to pass to this service, or has just left it. All nodes must reach its tasks."""
     route_owner: _builtins.str
@@ -1791,10 +1754,6 @@ class ServiceEndpoints(_message.Message):
     @_builtins.property
     def canary(self) -> Global___CanaryShare:
         """Present while an update holds its canary tasks at a share of the requests."""
-
-    @_builtins.property
-    def previous_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """What 0.1.0 has instead of `targets`: only for routes, and only for the previous version."""
 
     @_builtins.property
     def targets(self) -> _containers.MessageMap[_builtins.int, Global___RevisionTargets]:
@@ -1819,8 +1778,6 @@ class ServiceEndpoints(_message.Message):
         canary: Global___CanaryShare | None = ...,
         idle_after_ms: _builtins.int = ...,
         stack_name: _builtins.str = ...,
-        previous_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        previous_spec_version: _builtins.int = ...,
         targets: _abc.Mapping[_builtins.int, Global___RevisionTargets] | None = ...,
         has_standby_ports: _builtins.bool = ...,
         guards: _abc.Mapping[_builtins.str, Global___AssignedGuard] | None = ...,
@@ -1829,7 +1786,7 @@ class ServiceEndpoints(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "guards", b"guards", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "guards", b"guards", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -318,7 +318,7 @@ class ImageRemoveCall(_message.Message):
     reference: _builtins.str
     force: _builtins.bool
     keep_image: _builtins.bool
-    """Remove only the name, even if it is the image's last. A node of 0.1.0 then deletes an unused image."""
+    """Remove only the name, even if it is the image's last."""
     def __init__(
         self,
         *,
@@ -1405,7 +1405,7 @@ class UsageResult(_message.Message):
     COUNTS_REQUESTS_FIELD_NUMBER: _builtins.int
     disk_size_bytes: _builtins.int
     counts_requests: _builtins.bool
-    """Set in an answer to DETAIL_REQUESTS. It tells a node without requests from one of 0.1.0, which keeps none."""
+    """Set in an answer to DETAIL_REQUESTS. Clients of 0.2.0 take an answer without it for an error."""
     @_builtins.property
     def node(self) -> Global___UsageSeries: ...
     @_builtins.property
@@ -2088,7 +2088,7 @@ class CallError(_message.Message):
     code: _builtins.str
     message: _builtins.str
     advice: _builtins.str
-    """What to do next. Only a node's part in a volume transfer sets it. Elsewhere, and from 0.1.0, it is in `message`."""
+    """What to do next. Only a node's part in a volume transfer sets it. Elsewhere, it is in `message`."""
     def __init__(
         self,
         *,
@@ -2131,7 +2131,7 @@ class LogsOptions(_message.Message):
     backlog_lines: _builtins.int
     """While following: if more lines of a task are waiting, the older ones are skipped. 0 means no limit."""
     grep: _builtins.str
-    """Only lines that contain this fixed text. It applies before `tail_lines`. A node of 0.1.0 ignores it."""
+    """Only lines that contain this fixed text. It applies before `tail_lines`."""
     ignore_case: _builtins.bool
     """In `grep`, the letters A to Z match in either case."""
     def __init__(
@@ -2308,7 +2308,7 @@ class LogsCall(_message.Message):
     SELECTORS_FIELD_NUMBER: _builtins.int
     WANTS_SUMMARY_FIELD_NUMBER: _builtins.int
     wants_summary: _builtins.bool
-    """Asks for a summary before the lines, and for empty batches as signs of life. A manager of 0.1.0 knows neither."""
+    """Asks for a summary before the lines, and for empty batches as signs of life."""
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property

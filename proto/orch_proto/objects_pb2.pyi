@@ -476,7 +476,7 @@ class UserCertificate(_message.Message):
     issuer_key_id: _builtins.str
     not_after_unix_ms: _builtins.int
     lifetime_ms: _builtins.int
-    """As requested. 0 if it is from 0.1.0."""
+    """As requested, or 0 if that was not recorded."""
     def __init__(
         self,
         *,
@@ -631,6 +631,8 @@ class Cluster(_message.Message):
     """The key ID of the external account that the ACME account is bound to. IssuerKeys has the key."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    upgrade_notes: _builtins.bytes
+    """Unused, but the state of 0.2.0 may have it. It names the objects of teams, so it is never in responses."""
     backups_paused_since_unix_ms: _builtins.int
     """Since when backups and schedules have been paused after a restore, or 0."""
     @_builtins.property
@@ -658,10 +660,6 @@ class Cluster(_message.Message):
         """By name. Only `Control.ListTeams` returns these."""
 
     @_builtins.property
-    def upgrade_notes(self) -> Global___UpgradeNotes:
-        """Never in responses."""
-
-    @_builtins.property
     def former_teams(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of removed teams. A new team with one of them gets what is still marked with it. Never in responses."""
 
@@ -684,159 +682,17 @@ class Cluster(_message.Message):
         acme_eab_id: _builtins.str = ...,
         fault: _builtins.str = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
-        upgrade_notes: Global___UpgradeNotes | None = ...,
+        upgrade_notes: _builtins.bytes = ...,
         former_teams: _abc.Iterable[_builtins.str] | None = ...,
         backups_paused_since_unix_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec", "upgrade_notes", b"upgrade_notes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
-
-@_typing.final
-class UpgradeNotes(_message.Message):
-    """What the conversion of the state of 0.1.0 has taken away. It is only for `orch status`, and decides no access."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    WITHHELD_FIELD_NUMBER: _builtins.int
-    DENY_RULES_FIELD_NUMBER: _builtins.int
-    OTHER_RULES_FIELD_NUMBER: _builtins.int
-    SOCKET_SERVICE_IDS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def withheld(self) -> _containers.RepeatedCompositeFieldContainer[Global___WithheldObjects]: ...
-    @_builtins.property
-    def deny_rules(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndedDenyRule]: ...
-    @_builtins.property
-    def other_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The other limits that have ended, in words."""
-
-    @_builtins.property
-    def socket_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The services whose Docker sockets have lost rights."""
-
-    def __init__(
-        self,
-        *,
-        withheld: _abc.Iterable[Global___WithheldObjects] | None = ...,
-        deny_rules: _abc.Iterable[Global___EndedDenyRule] | None = ...,
-        other_rules: _abc.Iterable[_builtins.str] | None = ...,
-        socket_service_ids: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deny_rules", b"deny_rules", "other_rules", b"other_rules", "socket_service_ids", b"socket_service_ids", "withheld", b"withheld"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___UpgradeNotes: _TypeAlias = UpgradeNotes  # noqa: Y015
-
-@_typing.final
-class WithheldObjects(_message.Message):
-    """Stacks, and objects outside stacks, that a prefix covered and its team has not got. They depend on each other."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class ReasonsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    TEAM_FIELD_NUMBER: _builtins.int
-    REASONS_FIELD_NUMBER: _builtins.int
-    NEEDS_FIELD_NUMBER: _builtins.int
-    team: _builtins.str
-    @_builtins.property
-    def reasons(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the objects' IDs."""
-
-    @_builtins.property
-    def needs(self) -> _containers.RepeatedCompositeFieldContainer[Global___TeamOption]: ...
-    def __init__(
-        self,
-        *,
-        team: _builtins.str = ...,
-        reasons: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        needs: _abc.Iterable[Global___TeamOption] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["needs", b"needs", "reasons", b"reasons", "team", b"team"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___WithheldObjects: _TypeAlias = WithheldObjects  # noqa: Y015
-
-@_typing.final
-class TeamOption(_message.Message):
-    """An option of `orch team set`. An empty one stands for something that no option allows."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    OPTION_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    option: _builtins.str
-    value: _builtins.str
-    def __init__(
-        self,
-        *,
-        option: _builtins.str = ...,
-        value: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["option", b"option", "value", b"value"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TeamOption: _TypeAlias = TeamOption  # noqa: Y015
-
-@_typing.final
-class EndedDenyRule(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RULE_FIELD_NUMBER: _builtins.int
-    NODE_IDS_FIELD_NUMBER: _builtins.int
-    EXCEPTIONS_FIELD_NUMBER: _builtins.int
-    rule: _builtins.str
-    @_builtins.property
-    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The allow rules within it."""
-
-    def __init__(
-        self,
-        *,
-        rule: _builtins.str = ...,
-        node_ids: _abc.Iterable[_builtins.str] | None = ...,
-        exceptions: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exceptions", b"exceptions", "node_ids", b"node_ids", "rule", b"rule"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EndedDenyRule: _TypeAlias = EndedDenyRule  # noqa: Y015
 
 @_typing.final
 class EngineDescription(_message.Message):
@@ -949,7 +805,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only for managers of 0.1.0: the privileges of `orchd --allow`."""
+        """Unused, but nodes of 0.2.0 report it, and its managers store it."""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1437,13 +1293,6 @@ class Service(_message.Message):
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNROUTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
-    FIRST_OPEN_VERSION_FIELD_NUMBER: _builtins.int
-    PREVIOUS_SPEC_FIELD_NUMBER: _builtins.int
-    PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
-    WAITS_FOR_FIELD_NUMBER: _builtins.int
-    WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
-    HAS_RUN_FIELD_NUMBER: _builtins.int
-    PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
@@ -1471,7 +1320,7 @@ class Service(_message.Message):
     """It is no longer part of its stack's release, but keeps serving until that has succeeded."""
     rolls_with_pod: _builtins.bool
     """Sharers only: the pod's owner has the rollout, and `update_status` is a copy. Unset after a change that running
-    pods take in place, and for a change that 0.1.0 has made.
+    pods take in place.
     """
     highest_spec_version: _builtins.int
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
@@ -1485,13 +1334,6 @@ class Service(_message.Message):
     """Since when the service has been scaled to zero for lack of requests, or 0. Its spec keeps the replica count."""
     unrouted_at_unix_ms: _builtins.int
     """When it lost its last route, while the requests to that may still be in flight. Otherwise 0."""
-    first_open_version: _builtins.int
-    """Only in the state of 0.1.0."""
-    previous_spec_version: _builtins.int
-    waits_for: _builtins.str
-    waits_since_unix_ms: _builtins.int
-    has_run: _builtins.bool
-    previous_never_ran: _builtins.bool
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     team: _builtins.str
@@ -1534,8 +1376,6 @@ class Service(_message.Message):
 
     @_builtins.property
     def autoscale(self) -> Global___AutoscaleStatus: ...
-    @_builtins.property
-    def previous_spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
     def failing_routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailingRoute]:
         """The routes whose requests fail, sorted by host and path."""
@@ -1581,13 +1421,6 @@ class Service(_message.Message):
         idle_since_unix_ms: _builtins.int = ...,
         unrouted_at_unix_ms: _builtins.int = ...,
         autoscale: Global___AutoscaleStatus | None = ...,
-        first_open_version: _builtins.int = ...,
-        previous_spec: _specs_pb2.ServiceSpec | None = ...,
-        previous_spec_version: _builtins.int = ...,
-        waits_for: _builtins.str = ...,
-        waits_since_unix_ms: _builtins.int = ...,
-        has_run: _builtins.bool = ...,
-        previous_never_ran: _builtins.bool = ...,
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
         has_completed: _builtins.bool = ...,
@@ -1598,9 +1431,9 @@ class Service(_message.Message):
         covered_hosts: _abc.Iterable[_builtins.str] | None = ...,
         ended_guards: _abc.Mapping[_builtins.str, Global___EndedGuard] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "ended_guards", b"ended_guards", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "ended_guards", b"ended_guards", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2042,7 +1875,6 @@ class Task(_message.Message):
     FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
     BTRFS_VOLUMES_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
-    OWNER_NAME_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
@@ -2087,8 +1919,6 @@ class Task(_message.Message):
     """The stopping task may be answering requests to its service's routes. Set only in assignments."""
     stop_first_reason: _builtins.str
     """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
-    owner_name: _builtins.str
-    """Only in assignments of 0.1.0."""
     partner_task_id: _builtins.str
     """In a pod: the task whose network namespace this one shares. It runs only while that task does."""
     replaced_for: _builtins.str
@@ -2168,7 +1998,6 @@ class Task(_message.Message):
         finishes_requests: _builtins.bool = ...,
         btrfs_volumes: _abc.Iterable[_builtins.str] | None = ...,
         stop_first_reason: _builtins.str = ...,
-        owner_name: _builtins.str = ...,
         move: Global___TaskMove | None = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
         runs: Global___EarlierRuns | None = ...,
@@ -2178,7 +2007,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015
@@ -2615,7 +2444,6 @@ class Network(_message.Message):
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
-    SHARED_WITH_FIELD_NUMBER: _builtins.int
     FORMERLY_SHARED_WITH_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -2638,10 +2466,6 @@ class Network(_message.Message):
         """The allocated subnets and gateways."""
 
     @_builtins.property
-    def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only in the state of 0.1.0: the stack prefixes whose users may attach services."""
-
-    @_builtins.property
     def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The stacks and services that were guests and have no team now, as prefixes. Their names stay confined."""
 
@@ -2657,13 +2481,12 @@ class Network(_message.Message):
         pending_delete: _builtins.bool = ...,
         data_path_port: _builtins.int = ...,
         fault: _builtins.str = ...,
-        shared_with: _abc.Iterable[_builtins.str] | None = ...,
         formerly_shared_with: _abc.Iterable[_builtins.str] | None = ...,
         team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ipam", b"ipam", "meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "shared_with", b"shared_with", "spec", b"spec", "stack_id", b"stack_id", "team", b"team", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "spec", b"spec", "stack_id", b"stack_id", "team", b"team", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3230,10 +3053,10 @@ class Announcement(_message.Message):
     """It follows from another announced problem."""
     is_flapping: _builtins.bool
     summary: _builtins.str
-    """The start of ClusterProblem.summary. Empty in a record of 0.1.0."""
+    """The start of ClusterProblem.summary."""
     @_builtins.property
     def destination_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Who was told. Empty in a record of 0.1.0."""
+        """Who was told."""
 
     def __init__(
         self,

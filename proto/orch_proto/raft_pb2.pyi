@@ -543,7 +543,7 @@ class RaftJoinRequest(_message.Message):
     sends a new ID, and its old member is removed.
     """
     version: _builtins.str
-    """The node's version of orch. 0.1.0 sends none."""
+    """The node's version of orch."""
     def __init__(
         self,
         *,

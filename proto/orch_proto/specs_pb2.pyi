@@ -196,7 +196,7 @@ class Team(_message.Message):
     """The quota. An absent limit means unlimited."""
     memory_bytes: _builtins.int
     former_prefix: _builtins.str
-    """The stack prefix of 0.1.0 that has become this team, such as "shop-". Certificates and sockets still state it."""
+    """Another spelling of the name, such as "shop-", which certificates and sockets that are older than teams state."""
     name_reused_at_unix_ms: _builtins.int
     """When it took the name of a removed team, or 0 if it is the first with its name."""
     @_builtins.property
@@ -261,48 +261,6 @@ class Team(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tasks) -> _WhichOneofReturnType__tasks | None: ...
 
 Global___Team: _TypeAlias = Team  # noqa: Y015
-
-@_typing.final
-class Quota(_message.Message):
-    """Only in the state of 0.1.0: limits the total of all stacks whose names start with a prefix."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PREFIX_FIELD_NUMBER: _builtins.int
-    TASKS_FIELD_NUMBER: _builtins.int
-    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
-    PORTS_FIELD_NUMBER: _builtins.int
-    prefix: _builtins.str
-    tasks: _builtins.int
-    memory_bytes: _builtins.int
-    @_builtins.property
-    def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortRange]:
-        """The ports that users with a stack prefix may publish for these stacks, and for no others. If empty, they may
-        publish the unprivileged ports that no quota lists.
-        """
-
-    def __init__(
-        self,
-        *,
-        prefix: _builtins.str = ...,
-        tasks: _builtins.int | None = ...,
-        memory_bytes: _builtins.int | None = ...,
-        ports: _abc.Iterable[Global___PortRange] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "memory_bytes", b"memory_bytes", "tasks", b"tasks"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "memory_bytes", b"memory_bytes", "ports", b"ports", "prefix", b"prefix", "tasks", b"tasks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__memory_bytes: _TypeAlias = _typing.Literal["memory_bytes"]  # noqa: Y015
-    _WhichOneofArgType__memory_bytes: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes"]  # noqa: Y015
-    _WhichOneofReturnType__tasks: _TypeAlias = _typing.Literal["tasks"]  # noqa: Y015
-    _WhichOneofArgType__tasks: _TypeAlias = _typing.Literal["_tasks", b"_tasks"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_bytes) -> _WhichOneofReturnType__memory_bytes | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__tasks) -> _WhichOneofReturnType__tasks | None: ...
-
-Global___Quota: _TypeAlias = Quota  # noqa: Y015
 
 @_typing.final
 class PortRange(_message.Message):
@@ -418,11 +376,8 @@ class ClusterSpec(_message.Message):
     CA_FIELD_NUMBER: _builtins.int
     ORCHESTRATION_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
-    QUOTAS_FIELD_NUMBER: _builtins.int
     AUTOLOCK_FIELD_NUMBER: _builtins.int
-    POLICY_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
-    DOMAIN_GRANTS_FIELD_NUMBER: _builtins.int
     autolock: _builtins.bool
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
@@ -435,19 +390,7 @@ class ClusterSpec(_message.Message):
     @_builtins.property
     def network(self) -> Global___NetworkDefaults: ...
     @_builtins.property
-    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]:
-        """only in the state of 0.1.0"""
-
-    @_builtins.property
-    def policy(self) -> Global___PolicyRules:
-        """Only in the state of 0.1.0: the policy of all nodes."""
-
-    @_builtins.property
     def ingress(self) -> Global___IngressConfig: ...
-    @_builtins.property
-    def domain_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___DomainGrant]:
-        """only in the state of 0.1.0"""
-
     def __init__(
         self,
         *,
@@ -456,44 +399,16 @@ class ClusterSpec(_message.Message):
         ca: Global___CaConfig | None = ...,
         orchestration: Global___OrchestrationConfig | None = ...,
         network: Global___NetworkDefaults | None = ...,
-        quotas: _abc.Iterable[Global___Quota] | None = ...,
         autolock: _builtins.bool = ...,
-        policy: Global___PolicyRules | None = ...,
         ingress: Global___IngressConfig | None = ...,
-        domain_grants: _abc.Iterable[Global___DomainGrant] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "domain_grants", b"domain_grants", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterSpec: _TypeAlias = ClusterSpec  # noqa: Y015
-
-@_typing.final
-class DomainGrant(_message.Message):
-    """Only in the state of 0.1.0: lets users with a stack prefix route a domain in the stacks that have `prefix`."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DOMAIN_FIELD_NUMBER: _builtins.int
-    PREFIX_FIELD_NUMBER: _builtins.int
-    domain: _builtins.str
-    """A host, or "*.example.com" for all names below example.com."""
-    prefix: _builtins.str
-    def __init__(
-        self,
-        *,
-        domain: _builtins.str = ...,
-        prefix: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["domain", b"domain", "prefix", b"prefix"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DomainGrant: _TypeAlias = DomainGrant  # noqa: Y015
 
 @_typing.final
 class NodeSpec(_message.Message):
@@ -502,26 +417,20 @@ class NodeSpec(_message.Message):
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
     DESIRED_ROLE_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
-    POLICY_FIELD_NUMBER: _builtins.int
     desired_role: Global___NodeRole.ValueType
     availability: Global___NodeAvailability.ValueType
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
-    @_builtins.property
-    def policy(self) -> Global___PolicyRules:
-        """Only in the state of 0.1.0: this node's exceptions to the cluster's policy."""
-
     def __init__(
         self,
         *,
         annotations: _types_pb2.Annotations | None = ...,
         desired_role: Global___NodeRole.ValueType = ...,
         availability: Global___NodeAvailability.ValueType = ...,
-        policy: Global___PolicyRules | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "policy", b"policy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "availability", b"availability", "desired_role", b"desired_role", "policy", b"policy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "availability", b"availability", "desired_role", b"desired_role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -823,7 +732,6 @@ class TaskSpec(_message.Message):
     IMAGE_PLATFORMS_FIELD_NUMBER: _builtins.int
     DISCONNECT_GRACE_MS_FIELD_NUMBER: _builtins.int
     STANDALONE_FIELD_NUMBER: _builtins.int
-    GRANTS_FIELD_NUMBER: _builtins.int
     force_update: _builtins.int
     """Increment to replace all tasks."""
     pod_version: _builtins.int
@@ -856,12 +764,6 @@ class TaskSpec(_message.Message):
         Raising force_update begins a new run.
         """
 
-    @_builtins.property
-    def grants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only in the state of 0.1.0, and for its nodes: the privileges that an administrator has given this spec.
-        Safe: the manager clears them.
-        """
-
     def __init__(
         self,
         *,
@@ -876,11 +778,10 @@ class TaskSpec(_message.Message):
         image_platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
         disconnect_grace_ms: _builtins.int = ...,
         standalone: Global___StandaloneConfig | None = ...,
-        grants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "grants", b"grants", "image_platforms", b"image_platforms", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "pod_version", b"pod_version", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "image_platforms", b"image_platforms", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "pod_version", b"pod_version", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1363,7 +1264,7 @@ class SecretSpec(_message.Message):
     data: _builtins.bytes
     """Never returned by the control API."""
     registry: _builtins.str
-    """If set, the data is a RegistryLogin for this registry. Nodes receive a Login in this form, and 0.1.0 stored it so.
+    """If set, the data is a RegistryLogin for this registry. Nodes receive a Login in this form.
     Clients cannot set it.
     """
     templated: _builtins.bool
@@ -1570,64 +1471,3 @@ class StackSpec(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
-
-@_typing.final
-class PolicyRules(_message.Message):
-    """Only in the state of 0.1.0: privileges that tasks may or may not have, such as "bind:/srv"."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ALLOW_FIELD_NUMBER: _builtins.int
-    DENY_FIELD_NUMBER: _builtins.int
-    STRICT_FIELD_NUMBER: _builtins.int
-    STACK_GRANTS_FIELD_NUMBER: _builtins.int
-    strict: _builtins.bool
-    """Cluster only: ignore all grants, so that administrators need rules too."""
-    @_builtins.property
-    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def deny(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def stack_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackGrant]:
-        """Cluster only."""
-
-    def __init__(
-        self,
-        *,
-        allow: _abc.Iterable[_builtins.str] | None = ...,
-        deny: _abc.Iterable[_builtins.str] | None = ...,
-        strict: _builtins.bool = ...,
-        stack_grants: _abc.Iterable[Global___StackGrant] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny", "stack_grants", b"stack_grants", "strict", b"strict"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PolicyRules: _TypeAlias = PolicyRules  # noqa: Y015
-
-@_typing.final
-class StackGrant(_message.Message):
-    """Privileges that everyone who may deploy a stack can use in it. The stack need not exist."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    STACK_FIELD_NUMBER: _builtins.int
-    PRIVILEGES_FIELD_NUMBER: _builtins.int
-    stack: _builtins.str
-    @_builtins.property
-    def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    def __init__(
-        self,
-        *,
-        stack: _builtins.str = ...,
-        privileges: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["privileges", b"privileges", "stack", b"stack"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___StackGrant: _TypeAlias = StackGrant  # noqa: Y015

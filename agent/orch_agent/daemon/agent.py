@@ -418,7 +418,6 @@ class Agent:
             options.deny,
             self._network.data_path.local_node.key,
             options.generic_resources,
-            former_policies=options.former_policies,
             page_port=options.page.address.port if options.page.address else 0,
             problems=self._health.problems,
             route_problem=self._network.ingress.problem,

@@ -23,7 +23,6 @@ from orch_agent.rootless import directories
 from orch_agent.volumes.btrfs.pool import PoolOptions
 from orch_model.access import privileges
 from orch_model.cluster_settings import LOCAL_CLIENTS_VARIABLE
-from orch_model.compatibility import USERNS_POLICY
 from orch_model.generic_resources import parse_offers
 from orch_model.shortages import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
 from orch_network.protocol import ForwardingMode
@@ -63,8 +62,6 @@ class DaemonOptions:
     slirp_socket: Path | None = None
     #: The privileges that this node refuses to all containers. See `orch_model.access.privileges`.
     deny: tuple[str, ...] = ()
-    #: The rules of ``--allow``. During an upgrade, a leader of 0.1.0 still places tasks by them.
-    former_policies: tuple[str, ...] = ()
     #: Whether tasks get a user namespace by default.
     userns: bool = False
     generic_resources: tuple[GenericResource, ...] = ()
@@ -367,10 +364,8 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if userns not in ("true", "false"):
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
     values["userns"] |= userns == "true"
-    allowed = (*(values.pop("allow") or ()), *os.environ.get("ORCHD_ALLOW", "").split())
-    values["former_policies"] = (*allowed, USERNS_POLICY) if values["userns"] else allowed
-    # An error would keep an upgraded node from starting.
-    if allowed:
+    # An error would keep a node from starting whose service unit still has the option.
+    if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")
     headroom_bytes = int(os.environ.get(POOL_HEADROOM_VARIABLE) or defaults.POOL_HEADROOM_BYTES)

@@ -55,7 +55,6 @@ def describe_node(
     data_path_key: bytes = b"",
     generic_resources: Iterable[types.GenericResource] = (),
     *,
-    former_policies: Iterable[str] = (),
     problems: Iterable[str] = (),
     page_port: int = 0,
     route_problem: str = "",
@@ -69,7 +68,6 @@ def describe_node(
         denied: the privileges that the node refuses (`orch_model.access.privileges`).
         data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
         generic_resources: the resources that the node offers besides CPU and memory.
-        former_policies: what a leader of 0.1.0 may place on the node.
         problems: the reasons why the node currently cannot start tasks.
         page_port: where the node serves the web page if it is a manager.
         route_problem: the reason why the node cannot serve routes.
@@ -93,7 +91,6 @@ def describe_node(
         ),
         data_path_address=data_path_address,
         problems=problems,
-        policies=sorted(former_policies),
         denied_privileges=sorted(denied),
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,

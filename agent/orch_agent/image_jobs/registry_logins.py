@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_model.images.registries import login_name, registry_of
-from orch_model.labels import is_obsolete
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 
@@ -18,9 +17,7 @@ def find_login(
     A service without a stack can have credentials of its own, which are named after it.
     """
     registry = registry_of(image)
-    # A leader of 0.1.0 may also send a login that has been replaced. Its successor comes last, and wins.
-    fitting = sorted((each for each in logins if each.spec.registry == registry), key=is_obsolete, reverse=True)
-    by_owner = {each.stack_id or each.spec.annotations.name: each for each in fitting}
+    by_owner = {each.stack_id or each.spec.annotations.name: each for each in logins if each.spec.registry == registry}
     owner = stack_id or login_name(registry, service)
     found = by_owner.get(owner) or by_owner.get(login_name(registry))
     return calls.RegistryLogin.FromString(found.spec.data) if found else None

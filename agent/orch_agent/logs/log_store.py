@@ -116,7 +116,7 @@ class LogStore:
         self._noted.setdefault(key, origin)
 
     def note(self, task: Task) -> None:
-        """Has the record of an assigned task corrected. Its owner may have changed, and 0.1.0 wrote no records."""
+        """Has the record of an assigned task corrected, because the task's owner may have changed."""
         self._noted[container_key(task)] = origin_of(task, self._cluster_id, self._teams())
 
     def remove(self, key: str) -> None:

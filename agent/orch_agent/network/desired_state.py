@@ -278,8 +278,6 @@ def target_port(service: dispatcher.ServiceEndpoints, version: int, entrance: st
     """Returns the port at which the tasks of a version answer a route or published port, or 0 if they cannot."""
     if version in service.targets:
         return service.targets[version].ports.get(entrance, usual)
-    if version == service.previous_spec_version:  # from a leader of 0.1.0
-        return service.previous_ports.get(entrance, usual)
     return usual
 
 

@@ -144,7 +144,7 @@ class RoutedTasks:
         if self.sources.keys() != set(network_ids):
             self._sources_to_keep = list(network_ids)
             self.sources = {}
-            with suppress(LinkRefused):  # an older network process is about to be replaced
+            with suppress(LinkRefused):  # the networks then stay untrusted, and the next round tries again
                 response = await self._link.call(protocol.OP_SOURCES_RESERVE, {"ids": list(network_ids)})
                 self.sources = response["sources"]
         return [address for addresses in self.sources.values() for address in addresses]

@@ -24,7 +24,7 @@ from orch_agent.volumes.transfers import VolumeTransfers
 from orch_images.registry.credentials import to_login
 from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
-from orch_model.access.image_scope import ImageScope, repository_of
+from orch_model.access.image_scope import ImageScope
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
@@ -105,8 +105,7 @@ class RelayServer:
         return self._image_slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
     async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
-        reserved = map(repository_of, call.reserved_images)  # A leader of 0.1.0 also reserves single tags.
-        scope = ImageScope(call.team, tuple(reserved))
+        scope = ImageScope(call.team, tuple(call.reserved_images))
         match call.WhichOneof("call"):
             case "logs":
                 await self._logs.serve(call.logs, client, call.client)

@@ -11,7 +11,7 @@ def group_of(teams: TeamsByName, owner: str) -> str:
     team = teams.get(owner)
     if team is None or not has_quota(team):
         return ""
-    return GROUP_PREFIX + (team.former_prefix or team.name)  # tasks of 0.1.0 may still run in the group
+    return GROUP_PREFIX + (team.former_prefix or team.name)  # running tasks are in the group with this name
 
 
 def group_limits(teams: TeamsByName) -> dict[str, int]:

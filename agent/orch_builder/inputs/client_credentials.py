@@ -22,7 +22,7 @@ class ClientCredentials:
 
     def __init__(self, request: BuildRequest, send_json: Callable[[bytes, object], None]) -> None:
         """Asks the client of `request` through `send_json`, which must be thread-safe."""
-        self._request = request
+        self._has_credentials = request.has_credentials
         self._send_json = send_json
         self._asking = threading.Lock()
         self._answers: queue.Queue[bytes] = queue.Queue(1)
@@ -30,23 +30,16 @@ class ClientCredentials:
 
     def secret(self, name: str) -> bytes | None:
         """Returns a secret by ID, if the client has it."""
-        if not self._request.has_credentials:
-            return self._request.secrets.get(name)
         content: bytes | None = self._ask(protocol.SECRET, name, bytes | None)
         return content
 
     def login(self, registry: str) -> Login | None:
         """Returns the client's credentials for a registry, if it has any."""
-        if self._request.has_credentials:
-            fields = self._ask(protocol.LOGIN, registry, tuple[str, str, str] | None)
-        else:
-            fields = self._request.logins.get(registry)
+        fields = self._ask(protocol.LOGIN, registry, tuple[str, str, str] | None)
         return Login(registry, Credentials(*fields)) if fields else None
 
     def has_agent(self, name: str) -> bool:
         """Returns whether the client offers an SSH agent with that ID."""
-        if not self._request.has_credentials:
-            return name in self._request.ssh
         return bool(self._ask(protocol.AGENT, name, bool))
 
     def received(self, answer: bytes) -> None:
@@ -62,6 +55,8 @@ class ClientCredentials:
             self._answers.put_nowait(b"")
 
     def _ask(self, topic: str, name: str, answer_type: object) -> Any:
+        if not self._has_credentials:
+            return None
         with self._asking:
             if (topic, name) not in self._known:
                 self._send_json(protocol.QUESTION, [topic, name])

@@ -63,14 +63,8 @@ class BuildRequest(msgspec.Struct, frozen=True):
     earlier: dict[str, list[object]] = {}
     is_last: bool = True
 
-    #: Whether the client answers questions. One of 0.1.0 does not, and sends the next three fields instead.
+    #: Whether the client answers questions about its secrets, registry logins and SSH agents.
     has_credentials: bool = False
-    #: The client sends their content in Base64.
-    secrets: dict[str, bytes] = {}
-    #: The IDs of the client's SSH agents.
-    ssh: tuple[str, ...] = ()
-    #: The user name, password and identity token for each registry.
-    logins: dict[str, tuple[str, str, str]] = {}
 
     network: str = ""
     hosts: dict[str, str] = {}
@@ -105,6 +99,7 @@ def read_request(values: object) -> BuildRequest:
     Raises:
         BuildError: the client uses another version of the protocol, or a field has the wrong type.
     """
+    # A client of 0.2.0 states version 1 if its request uses none of the later fields.
     if not isinstance(values, dict) or values.get("version") not in (1, protocol.VERSION):
         raise BuildError(
             "the client uses a different version of the build protocol than this node; use matching versions of orch"

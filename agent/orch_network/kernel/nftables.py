@@ -412,7 +412,7 @@ def _read_expression(payload: bytes) -> Expression:
 
 
 def _read_comment(userdata: bytes) -> str:
-    """Parses a type byte, a length byte and the comment. The rules of 0.1.0 have other data, and yield ""."""
+    """Parses a type byte, a length byte and the comment. Returns "" for a rule with other user data."""
     if len(userdata) < 2 or userdata[0] != _USERDATA_COMMENT:
         return ""
     return _text(userdata[2 : 2 + userdata[1]])

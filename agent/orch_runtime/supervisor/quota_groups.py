@@ -3,7 +3,7 @@
 A group is named by its path below the runtime's cgroup parent, such as `q-shop`. It is created on first use and stays
 for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.
 
-The quotas of teams do not nest. Those of 0.1.0 did, so its containers may still run in a group like `q-shop/q-shop-eu`.
+Quotas do not nest, but a container that is older than teams may still run in a group like `q-shop/q-shop-eu`.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class QuotaGroups:
     def _limit(self, group: str) -> None:
         if self._limits is None:
             return
-        # Only the last part of the path counts, so that containers in a nested group of 0.1.0 stay limited.
+        # Only the last part of the path counts, so that containers in a nested group stay limited.
         name = os.path.basename(group)
         limits = [limit for path, limit in self._limits.items() if os.path.basename(path) == name]
         memory_bytes = min(limits[0], _MEMORY_BYTES_MAX) if limits else -1

@@ -14,7 +14,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_model.templates import files
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Secret
@@ -45,7 +45,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, _FILTERS)
     async with connect(arguments) as cluster:
         items = await _objects(cluster, arguments).list(*filters, brief=True)
-    rows = _BOTH.rows(filter(is_listed, items))
+    rows = _BOTH.rows(item for item in items if not is_obsolete(item))
     listing = SECRETS if arguments.command_group == "secret" else CONFIGS
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
     return EXIT_OK

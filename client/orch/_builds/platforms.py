@@ -23,8 +23,6 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_PAUSE
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable
 
-_OLD_NODE = "the node's version of orch does not push from builds"
-
 
 async def build_and_push(
     connection: Connection, build: Build, source: BuildSource, node: str, on_event: OnEvent
@@ -49,15 +47,13 @@ async def build_and_push(
     for platform in platforms:
         run = replace(build, platforms=[str(platform)]) if platform else build
         if is_only_in_registry:
-            run = PlatformRun(**vars(run), earlier=result.manifests or {}, is_last=platform == platforms[-1])
+            run = PlatformRun(**vars(run), earlier=result.manifests, is_last=platform == platforms[-1])
         if len(platforms) > 1:
             progress.start_run(str(platform))
         chosen = choose_node(nodes, platform) if platform else None
         if chosen:
             await progress.say(BuildEventKind.NOTE, f"building {platform} on {chosen.description.hostname}")
         result = await run_to_end(run, source, partial(run_through_manager, connection, chosen or node), progress)
-        if result.manifests is None:  # an old node refuses a push, but ignores a cache
-            await progress.say(BuildEventKind.WARNING, f"cannot write the cache: {_OLD_NODE}; upgrade it")
     if is_only_in_registry and not is_teams_push:
         for name in build.names:
             await _remove_stale_name(connection, name, progress)

@@ -8,7 +8,7 @@ from typing import Any
 from orch._builds.source import BuildSource
 from orch._builds.used_paths import copied_patterns
 from orch._objects import require_lists
-from orch_model.builds.session import lowest_version
+from orch_model.builds.session import VERSION
 from orch_model.builds.spec import IMAGE, Build
 from orch_rpc.errors import InvalidArgument
 
@@ -29,6 +29,7 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool, wh
         raise InvalidArgument(f"cannot build for {', '.join(spec.platforms)} at once", why, advice)
     file, text = await source.dockerfile() or (spec.dockerfile, "")
     request: dict[str, Any] = {
+        "version": VERSION,
         "names": spec.names,
         "file": file,
         "dockerfile": text,
@@ -61,5 +62,4 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool, wh
             request.setdefault("urls", {})[name] = value
     if source.has_credentials:
         request["has_credentials"] = True
-    # A cache never fails a build. An old node may ignore it, and `build_and_push` then warns.
-    return {"version": lowest_version(request.keys() - {"cache_to"}), **request}
+    return request

@@ -168,9 +168,6 @@ class ClientSession:
         match fields:
             case {"needs_whole_context": True} if self._request.get("is_partial"):
                 return WholeContextNeeded(self._what)
-            # A node of 0.1.0 refuses a partial listing before it asks for files.
-            case {"code": "FAILED_PRECONDITION"} if self._request.get("is_partial") and "" in self._unsent:
-                return WholeContextNeeded(self._what)
             case {"code": str(code), "message": str(message)}:
                 error = from_call_error(code, message)
                 # Clients of the classic builder compare the whole message.
@@ -195,8 +192,6 @@ def _parse_result(result: object) -> BuildResult:
         case {"id": image_id, "digest": digest, "manifests": dict(manifests), "local_bases": dict(bases), **rest}:
             node = str(rest.get("node", ""))
             return BuildResult(_parse_digest(image_id), _parse_digest(digest) if digest else "", manifests, bases, node)
-        case {"id": image_id}:  # from a node of 0.1.0
-            return BuildResult(_parse_digest(image_id))
     raise SessionBroken("the node sent an invalid result")
 
 

@@ -16,7 +16,7 @@ class Principal:
     name: str
     #: What the user may do.
     role: UserRole
-    #: The user's team, as the certificate or the socket states it. One of 0.1.0 may state ``shop-`` for ``shop``.
+    #: The user's team, as the certificate or the socket states it. That may be the team's `former_prefix`.
     team: str = ""
     #: Where the user connected from, for the audit log.
     address: str = field(default="", compare=False)

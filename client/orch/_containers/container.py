@@ -48,7 +48,7 @@ def _exit_code_of(task: Task) -> int:
 
 
 def _without_supervisor_prefix(error: str) -> str:
-    """Drops "container ID did not start", for display only. Stored tasks and nodes of 0.1.0 have only this text."""
+    """Drops "container ID did not start", for display only. A task's status has the error only as text."""
     return error.rpartition(" did not start: ")[2]
 
 

@@ -10,24 +10,21 @@ from orch._networks import Networks
 from orch._services import Services
 from orch._teams import Teams
 from orch_docker.container_state import has_ended
-from orch_model.access.teams import ADMINISTRATORS, default_network_name, name_owner
+from orch_model.access.teams import default_network_name, name_owner
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, Unimplemented
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
 
 async def expected_owner(connection: Connection, spec: ServiceSpec) -> str:
     """Returns who will own a container. An administrator gives it to a team by its name, or by that of its stack."""
     if team := await connection.team():
         return team
-    try:
-        teams = {summary.team.name: summary.team for summary in await Teams(connection).list()}
-    except Unimplemented:  # During an upgrade, the leader may still run 0.1.0.
-        return ADMINISTRATORS
+    teams = {summary.team.name: summary.team for summary in await Teams(connection).list()}
     return name_owner(teams, spec.annotations.labels.get(NAMESPACE_LABEL) or spec.annotations.name)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-#: The prefix of the subject alternative name that holds a user's team. It is spelled as in 0.1.0.
+#: The prefix of the subject alternative name that holds a user's team. Issued certificates have this spelling.
 TEAM_URI: Final = "orch://stack-prefix/"
 
 

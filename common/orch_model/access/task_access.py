@@ -45,5 +45,5 @@ def task_access(task: Task) -> SocketAccess | None:
     if requested is None:
         return None
     team = task.team or requested.team
-    # Only a team can deploy without being an administrator. Stack files of 0.1.0 may still ask for that.
+    # Only a team can deploy without being an administrator. Old stack files may still ask for that.
     return SocketAccess("read" if requested.role == "deploy" and not team else requested.role, team)

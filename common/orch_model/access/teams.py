@@ -73,7 +73,7 @@ def name_owner(teams: TeamsByName, name: str) -> str:
 
 
 def stated_name(stated: str) -> str:
-    """Returns the name of the team that a certificate or a socket states. One of 0.1.0 may state `shop-` for `shop`."""
+    """Returns the name of the team that a certificate or a socket states, also by its `former_prefix`."""
     return stated.rstrip("-_")
 
 
@@ -84,7 +84,7 @@ def stated_team(teams: TeamsByName, stated: str) -> Team | None:
 
 
 def lacks_team(teams: TeamsByName, role: str, stated: str) -> bool:
-    """Returns whether a user or a socket of 0.1.0 states what fits no team, or is a deployer and states nothing."""
+    """Returns whether a user or a socket states what fits no team, or is a deployer and states nothing."""
     if stated:
         return stated_team(teams, stated) is None
     return role == "deploy"

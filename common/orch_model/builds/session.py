@@ -15,7 +15,7 @@ A listing may have only the paths that the Dockerfile reads. If an ``ONBUILD`` t
 `needs_whole_context`, and the client starts again.
 
 The node asks for a secret, a login or the presence of an SSH agent when it needs one. It sends a QUESTION, which is the
-JSON `[topic, name]`, and waits for the ANSWER before it asks again. Clients of 0.1.0 put all three in their request.
+JSON `[topic, name]`, and waits for the ANSWER before it asks again.
 
 During the build, the node may open connections to the client's SSH agent. AGENT_OPEN, AGENT_DATA and AGENT_CLOSE travel
 in both directions and start with a four-byte connection number. The build is cancelled if the client disconnects.
@@ -26,17 +26,11 @@ Both sides validate what they receive.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from socket import socket
 from typing import Any, Final
 
 VERSION = 2
-#: The fields of a request in version 1. Its nodes ignore all others.
-_VERSION_1_FIELDS = frozenset({
-    "names", "file", "dockerfile", "classic", "url", "context", "folders", "images", "progress", "build_args", "labels",
-    "target", "platform", "no_cache", "no_cache_stages", "cache_from", "pull", "network", "hosts", "shm_bytes",
-    "ulimits", "allow",
-})  # fmt: skip
 #: Located in the same directory as the manager's socket.
 SOCKET_NAME = "build.sock"
 
@@ -163,11 +157,6 @@ class FailureFinder:
                 self.failure = parse_json(bytes(buffer[_HEADER_BYTES:end]))
             self._skipped_bytes = max(end - len(buffer), 0)
             del buffer[:end]
-
-
-def lowest_version(fields: Iterable[str]) -> int:
-    """Returns the version for a request with these fields. An old node then refuses only what it would ignore."""
-    return 1 if _VERSION_1_FIELDS.issuperset(fields) else VERSION
 
 
 def frame(kind: bytes, content: bytes = b"") -> bytes:

@@ -139,8 +139,8 @@ class BuildResult:
     image_id: str
     #: The digest of the pushed manifest or index. Empty if the image was not pushed.
     digest: str = ""
-    #: What the next run needs. It is None if the node is too old to push.
-    manifests: PushedManifests | None = field(default=None, repr=False, compare=False)
+    #: The manifests pushed so far, which the run for the next platform needs.
+    manifests: PushedManifests = field(default_factory=dict, repr=False, compare=False)
     #: The ID of each image that the build has used by a tag that no registry has given it, by that tag.
     local_bases: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
     #: What the node that has built the image calls itself.

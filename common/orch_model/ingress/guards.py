@@ -64,16 +64,10 @@ def assigned_routes(service: Service) -> list[Route]:
 
 
 def guarded_names(service: Service) -> set[str]:
-    """Returns a service's guarded hosts and the wildcards that could serve them. Older nodes get none of these.
-
-    With a login, all its hosts count, because only newer nodes remove a forged identity from their requests.
-    """
+    """Returns a service's guarded hosts and the wildcards that could serve them. Only ingress nodes get these."""
     if service.pending_delete:
         return set()
-    hosts = set(service.guards)
-    if any(each.guard.login for each in service.guards.values()):
-        hosts.update(route.host for route in served_routes(service))
-    return {*hosts, *map(wildcard_of, hosts)}
+    return {*service.guards, *map(wildcard_of, service.guards)}
 
 
 def assigned_guards(service: Service) -> dict[str, AssignedGuard]:

@@ -1,29 +1,15 @@
-"""Finds an upgrade that has begun and is not finished, and what a finished one has left to do."""
+"""Finds an upgrade that has begun and is not finished."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from orch_model import compatibility
 from orch_model.status.problem import ClusterProblem, Severity, sentence
 from orch_model.status.snapshot import Snapshot
 
-_ACCEPT: Final = "To accept all that the upgrade has changed, run `orch cluster update --upgrade-reviewed`."
-
 
 def upgrade_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields the problems. Only an administrator's snapshot has the findings of the conversion."""
-    yield from _unfinished(snapshot)
-    for each in snapshot.info.upgrade_findings:
-        key = f"cluster/upgrade/{each.key}"
-        advice = f"{each.advice} {_ACCEPT}".lstrip()
-        yield ClusterProblem(
-            key, Severity.WARNING, "cluster", each.subject, each.summary, each.cause, advice, each.command
-        )
-
-
-def _unfinished(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields a problem while changes are paused, or a node is older than a manager."""
     info, nodes = snapshot.info, snapshot.nodes
     versions = {key: node.description.engine.version for key, node in nodes.items()}

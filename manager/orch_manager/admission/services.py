@@ -107,7 +107,6 @@ def completed_spec(
         OrchError: a reference cannot be resolved, or a hidden password cannot be restored.
     """
     spec = copy_spec(desired)
-    spec.task.ClearField("grants")  # only 0.1.0 stored them
     spec.task.pod_version = current.spec.task.pod_version if current else 0
     container = spec.task.container
     if not spec.mode.WhichOneof("mode"):

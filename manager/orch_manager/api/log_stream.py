@@ -238,10 +238,6 @@ class LogStream:
             line.node_hostname = hostname
             if line.stream == "orch":
                 line.line = f"node {hostname or node_id}: ".encode() + line.line
-            # A node of 0.1.0 forgets these when it restarts.
-            if not line.service_name and (task := self._store.get(Task, line.task_id)):
-                line.service_name = task.service_name
-                line.slot = task.slot
             # A part of a message keeps all of it in memory, and the limits count only the text.
             line.DiscardUnknownFields()
             detached = LogLine()

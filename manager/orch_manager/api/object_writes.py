@@ -106,8 +106,6 @@ def replace_spec(
         )
     if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
         check_data_path_port(transaction, spec.network.data_path_port, what)
-    if isinstance(item, Node) and spec.policy != item.spec.policy:
-        raise InvalidArgument(what, "nodes no longer have policy rules", "use orchd --deny, or orch team set")
     if isinstance(item, Volume) and spec.annotations.name != name_of(item):
         raise InvalidArgument(what, "a volume cannot change its name", "create another volume")
     Allowance(transaction, owner_of(item)).check([spec], what)

@@ -310,7 +310,7 @@ def _failure_of(service: Service) -> str:
 
 
 def _cause_in_message(status: types.UpdateStatus) -> str:
-    """Drops the state that a message starts with, for display only. The log, 0.1.0's included, has only this text."""
+    """Drops the state that a message starts with, for display only. The log has only this text."""
     return status.message.split(": ", 1)[-1]
 
 

@@ -8,7 +8,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.schema import SCHEMA, StoreObject
 from orch_model.enums import enum_word
 from orch_model.events import container_event
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_model.nodes import node_availability, node_role, node_state
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import RECORD_FIELDS
@@ -65,7 +65,7 @@ def _only_outcome_differs(old: Service, new: Service) -> bool:
 def _is_visible(item: StoreObject) -> bool:
     """Returns whether an object is visible to Docker clients. Objects that are being removed are hidden."""
     if isinstance(item, Secret | Config):
-        return is_listed(item)
+        return not is_obsolete(item)
     if isinstance(item, Service) and is_standalone(item):
         return False
     return not (isinstance(item, Service | Network) and item.pending_delete)

@@ -76,13 +76,7 @@ def _told_to_stacks(problem: ClusterProblem) -> ClusterProblem:
 
 
 def _sent_to(destination: Destination, announcements: Iterable[Announcement]) -> list[Announcement]:
-    """An announcement without IDs is from 0.1.0, where no destination had a limit."""
-    has_limit = destination.stacks or destination.only_critical
-    return [
-        each
-        for each in announcements
-        if destination.id in each.destination_ids or not (each.destination_ids or has_limit)
-    ]
+    return [each for each in announcements if destination.id in each.destination_ids]
 
 
 def _merged(by_destination: Mapping[str, Sequence[_Addressed]]) -> list[_Addressed]:

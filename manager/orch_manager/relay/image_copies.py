@@ -20,7 +20,6 @@ from orch_manager.state.task_states import unschedulable_reason
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
-from orch_model.compatibility import is_newer
 from orch_proto import defaults
 from orch_proto.control_pb2 import UncopiedImage
 from orch_proto.node_pb2 import (
@@ -44,8 +43,6 @@ _SETTLE_S: Final = 3.0
 _TARGETS_PER_ATTEMPT: Final = 3
 #: Other images wait no longer than this. The node continues, and a later attempt finds the copy.
 _FETCH_TIMEOUT_S: Final = 600.0
-#: A node of this version would move the image's name, even if that belongs to a newer image there.
-_LAST_VERSION_THAT_TAGS: Final = "0.1.0"
 
 
 class ImageCopies:
@@ -188,7 +185,6 @@ class ImageCopies:
 
 def _targets(ready: Sequence[Node], source: Node) -> list[Node]:
     """Returns the nodes to try. Managers come first, because they may read every image anyway."""
-    others = (node for node in ready if node.id != source.id)
-    able = [node for node in others if is_newer(node.description.engine.version, _LAST_VERSION_THAT_TAGS)]
-    able.sort(key=lambda node: (node.role != NODE_ROLE_MANAGER, bool(unschedulable_reason(node)), node.id))
-    return able[:_TARGETS_PER_ATTEMPT]
+    others = [node for node in ready if node.id != source.id]
+    others.sort(key=lambda node: (node.role != NODE_ROLE_MANAGER, bool(unschedulable_reason(node)), node.id))
+    return others[:_TARGETS_PER_ATTEMPT]

@@ -82,7 +82,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     """Returns a copy of a service that returns to its stable revision. `message` says why.
 
     Nobody could be refused here, so it goes without the routes and ports that others have taken since. Those are
-    the ones that have moved within the stack, were removed on their own, or were given up under 0.1.0.
+    the ones that have moved within the stack or were removed on their own.
     """
     edited = copy_of(service)
     return_to_stable(edited)

@@ -32,7 +32,7 @@ def of_architecture(architecture: str) -> Platforms:
 
 
 def platforms_of(task: TaskSpec) -> Platforms:
-    """Returns the platforms of a task's image. 0.1.0 recorded only the architecture of an image pinned by ID."""
+    """Returns the platforms of a task's image. An old spec may have only the image's architecture."""
     recorded = tuple(ImagePlatform(each.os, each.architecture, each.variant) for each in task.image_platforms)
     return recorded or of_architecture(task.placement.image_architecture)
 
@@ -52,7 +52,7 @@ def is_same_image(one: str, other: str) -> bool:
 
 
 def with_old_form(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
-    """Keeps the architecture that 0.1.0 has recorded while the image stays, because it is part of the placement."""
+    """Keeps a stored `image_architecture` while the image stays, so that a redeploy does not change the placement."""
     architecture = stored.task.placement.image_architecture
     if architecture and is_same_image(spec.task.container.image_digest, stored.task.container.image_digest):
         spec = copy_spec(spec)

@@ -32,7 +32,7 @@ def confirm_if_due(task: Task) -> None:
 
 
 def adjust_assignment(task: Task) -> None:
-    """Edits the copy of a task that its node gets. It uses only fields that agents of 0.1.0 obey too."""
+    """Edits the copy of a task that its node gets."""
     if task.is_provisional:
         task.is_provisional = False
         task.not_before_unix_ms = _NEVER_MS  # a node without a leader starts a waiting task once its delay is over

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from orch_manager.store.tables import StoreReader
-from orch_model.compatibility import prefix_covers
+from orch_model.access.teams import starts_with_team
 from orch_model.ingress.entrances import held_routes, routes_among
 from orch_model.ingress.guards import with_covered_hosts
 from orch_model.ingress.route_secrets import route_secrets
@@ -38,10 +38,15 @@ def is_guest(reader: StoreReader, service: Service, network: Network) -> bool:
         return service.team != network.team and not network.spec.ingress
     if service.stack_id and service.stack_id == network.stack_id:
         return False
-    # A guest has no team if that has been removed, or if it is from 0.1.0 and has not got one.
+    # A guest has no team if its team has been removed.
     stack = reader.get(Stack, service.stack_id)
     name = stack.annotations.name if stack else service.spec.annotations.name
-    return any(prefix_covers(prefix, name) for prefix in (*network.shared_with, *network.formerly_shared_with))
+    return any(_has_prefix(name, prefix) for prefix in network.formerly_shared_with)
+
+
+def _has_prefix(name: str, prefix: str) -> bool:
+    """Returns whether a name starts with the words of a prefix, which may itself end with a separator."""
+    return name.startswith(prefix) if prefix.endswith(("-", "_")) else starts_with_team(name, prefix)
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:

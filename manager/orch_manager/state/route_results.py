@@ -106,10 +106,9 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
     causes = results.errors_by_cause
     of_tasks = [each for each in rows if each.spec_version]
     if is_truncated and not of_tasks:  # only the row of the whole route had room
-        of_tasks = [RouteCounts(requests=each.requests, errors=each.errors) for each in rows]
+        of_tasks = [RouteCounts(successes=max(0, each.requests - each.errors), errors=each.errors) for each in rows]
     for each in of_tasks:
-        successes = each.successes if each.HasField("successes") else max(0, each.requests - each.errors)
-        results.successes_by_node[node_id] += successes
+        results.successes_by_node[node_id] += each.successes
         causes[FailingRoute.CAUSE_ERROR_STATUS] += max(0, each.errors - each.connection_errors)
         causes[FailingRoute.CAUSE_CONNECTION] += each.connection_errors
         causes[FailingRoute.CAUSE_NO_ANSWER] += each.unanswered

@@ -102,7 +102,7 @@ def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:
         case ServiceSpec():
             parts = [*item.task.container.mounts]
         case Service():
-            parts = [item.spec, item.previous.spec, item.previous_spec]  # the last one until the state is converted
+            parts = [item.spec, item.previous.spec]
         case Stack():
             parts = [item.current, *item.history]
         case StackVersion():

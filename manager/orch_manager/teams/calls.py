@@ -220,7 +220,7 @@ def _check_settings(reader: StoreReader, team: Team, old: Team, what: str) -> No
     if not old.name and len(others) >= defaults.TEAMS:
         raise FailedPrecondition(what, f"the limit is {defaults.TEAMS} teams", "remove one with orch team rm")
     for other in others:
-        # Two prefixes of 0.1.0 may have shared ports.
+        # Only a new overlap is refused, so that teams whose ports already overlap can still be updated.
         if added := sorted(set(overlaps(team, other)) - set(overlaps(old, other))):
             raise FailedPrecondition(what, added[0], f"choose another, or change team {other.name} first")
     for name in sorted(set(team.networks) - set(old.networks)):

@@ -112,8 +112,8 @@ def _mark_replies(router: RouterSettings) -> list[Rule]:
 def _balance(router: RouterSettings) -> list[Rule]:
     ip = ip_keyword(router.family)
     return [
-        # Older libraries refuse numgen in a key, so the slot passes through the connection's mark. That also fits the
-        # type of the maps that 0.1.0 has left. Each namespace has its own marks, so the host and tasks never see it.
+        # Older libraries refuse numgen in a key, so the slot passes through the connection's mark.
+        # Each namespace has its own marks, so the host and tasks never see it.
         Rule("draw a slot for the new connection", f"ct mark set numgen random mod {limits.SLOTS}"),
         Rule(
             "balance published ports",

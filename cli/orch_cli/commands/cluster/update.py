@@ -13,7 +13,6 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.credential_files import read_text
 from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
 from orch_model.ingress.proxies import NETWORK_PREFIX, former_balancers, within
-from orch_model.labels import UPGRADE_REVIEWED_LABEL
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, TrustedNetwork
 from orch_support.units import parse_duration_ms
 
@@ -56,11 +55,6 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="PORT",
         help="UDP port for traffic between tasks (default: 4789)",
-    )
-    parser.add_argument(
-        "--upgrade-reviewed",
-        action="store_true",
-        help="stop listing in orch status what the upgrade from 0.1.0 has changed",
     )
     routes = parser.add_argument_group("routes", 'An empty value ("") restores the default.')
     routes.add_argument(
@@ -161,7 +155,7 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
         arguments.acme_eab_id,
     )
     ingress = _ingress_settings(arguments)
-    has_options = any(value is not None for value in settings) or ingress or arguments.upgrade_reviewed
+    has_options = any(value is not None for value in settings) or ingress
     if not has_options:
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
@@ -173,8 +167,6 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
             spec.ingress.ClearField(field)  # type: ignore[arg-type]
             spec.ingress.MergeFrom(IngressConfig(**{field: value}))
         after.CopyFrom(spec.ingress)
-        if arguments.upgrade_reviewed:
-            spec.annotations.labels[UPGRADE_REVIEWED_LABEL] = "true"
         if arguments.name is not None:
             spec.annotations.name = arguments.name
         if arguments.cert_expiry is not None:

@@ -44,8 +44,8 @@ _NO_MANIFEST: Final[Json] = {
 }
 #: Byte counts are dropped while a slow client has this many reports to read. Messages are a few per layer.
 _PENDING_REPORTS: Final = 256
-#: For display only: clients redraw the lines with the same ID in place. Nodes, including those of 0.1.0, report a
-#: layer's status only as text, in the form that Docker prints.
+#: For display only: clients redraw the lines with the same ID in place. Nodes report a layer's status only as text,
+#: in the form that Docker prints.
 _LAYER_LINE: Final = re.compile(r"(?P<id>[0-9a-f]{12}): (?P<status>[A-Z].*)")
 
 

@@ -12,7 +12,7 @@ from orch import DataObjects, InvalidArgument, NotFound, UserRole
 from orch_docker.documents import Document
 from orch_docker.secrets_configs import data_document
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_model.templates import files
 from orch_proto.objects_pb2 import Config, Secret
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
@@ -47,7 +47,7 @@ async def _find(kind: _Kind, request: ApiRequest) -> Secret | Config:
         item: Secret | Config = await _objects(kind, request).get(request.reference)
     except NotFound as error:
         raise missing from error
-    if not is_listed(item):
+    if is_obsolete(item):
         raise missing
     return item
 
@@ -57,7 +57,8 @@ async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
     items: list[Secret | Config] = await _objects(kind, request).list()
     documents = [
         data_document(item)
-        for item in filter(is_listed, items)
+        for item in items
+        if not is_obsolete(item)
         if filters.matches("id", item.id.startswith)
         and filters.matches("name", item.spec.annotations.name.startswith)
         and filters.equals("names", item.spec.annotations.name)

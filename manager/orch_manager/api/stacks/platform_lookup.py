@@ -1,4 +1,4 @@
-"""Finds the platforms of the pins that came without them: from a node's store, from a client, or from 0.1.0.
+"""Finds the platforms of the pins that came without them, from a node's store or from a client.
 
 The platforms only guide the scheduler, so a lookup that fails or takes too long leaves them unknown.
 """

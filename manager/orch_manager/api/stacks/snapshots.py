@@ -9,7 +9,7 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import partner_of
 from orch_model.services.secret_variables import secret_references
@@ -55,7 +55,7 @@ def is_declared(item: Part) -> bool:
         return False  # a one-off command is not a new version of its stack
     if isinstance(item, Service | Network):
         return not item.pending_delete
-    return isinstance(item, Volume) or is_listed(item)
+    return isinstance(item, Volume) or not is_obsolete(item)
 
 
 def declaration(reader: StoreReader, item: Part) -> Any:

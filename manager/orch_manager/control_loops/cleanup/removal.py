@@ -11,7 +11,6 @@ from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
-from orch_manager.state.queries import name_of
 from orch_manager.state.stack_volumes import copies_left_by
 from orch_manager.state.volume_copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -68,8 +67,8 @@ class RemovalLoop:
             self._dirty |= new.pending_delete or new.spec.ingress
         elif isinstance(new, (Secret, Config)):
             self._dirty |= is_obsolete(new)
-        elif kind is Node and old is not None and new is None:
-            self._removed_nodes[object_id] = name_of(old) or object_id
+        elif kind is Node and new is None and isinstance(old, Node):
+            self._removed_nodes[object_id] = old.description.hostname or object_id
 
     def has_work(self) -> bool:
         """Returns whether anything may be ready for deletion."""

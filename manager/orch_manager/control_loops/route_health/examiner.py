@@ -45,7 +45,6 @@ class TaskExaminer:
             probe = await self._waiting.get()
             call = NodeCall(task_examine=TaskExamineCall(task_id=probe.task.id, port=probe.port))
             with suppress(OrchError):
-                # A node of 0.1.0 answers with an error, and so with no findings.
                 result = await self._ask(probe.task.node_id, call)
                 probe.findings = frozenset(result.task_examine.findings)
             probe.is_done = True
