@@ -24,9 +24,20 @@ UPGRADE_CALLS = (
     "Control.Get", "Control.List", "Control.ClusterInfo", "Control.GetUnlockKey", "Control.Backup",
     "Control.Update", "Control.Remove", "Daemon.NodeInfo",
 )  # fmt: skip
-#: Fields of 0.1.0 that have kept their numbers and values under a new name.
-RENAMED_FIELDS = {"stack_prefix": "team"}
+#: Fields of stored messages that 0.2.0 declares only for the release before it. It needs none of their values.
+_RETIRED_FIELDS = {
+    "AssignedPolicy": (1, 2, 110),
+    "Cluster": (1001,),
+    "ClusterSpec": (30, 35, 430),
+    "Network": (150,),
+    "NodeSpec": (30,),
+    "Service": (5, 6, 13, 14, 221, 222, 950),
+    "ServiceEndpoints": (480, 481),
+    "Task": (110,),
+    "TaskSpec": (160,),
+}
 _PACKAGE = ".orch.v1."
+_RETIRED = {(_PACKAGE + message, number) for message, numbers in _RETIRED_FIELDS.items() for number in numbers}
 
 
 class _Declaration(NamedTuple):
@@ -51,7 +62,7 @@ def current() -> FileDescriptorSet:
 
 def broken_storage(released: FileDescriptorSet, later: FileDescriptorSet) -> list[str]:
     """Returns the parts of stored messages that a later version has removed or changed."""
-    return sorted(each.text for each in _reachable(released, STORED) - set(_declarations(later)))
+    return sorted(each.text for each in _reachable(released, STORED, _RETIRED) - set(_declarations(later)))
 
 
 def broken_upgrade(released: FileDescriptorSet, later: FileDescriptorSet) -> list[str]:
@@ -63,7 +74,9 @@ def broken_upgrade(released: FileDescriptorSet, later: FileDescriptorSet) -> lis
         for numbers in message.reserved_range
         for number in range(numbers.start, numbers.end)
     }
-    return sorted(each.text for each in _reachable(released, UPGRADE_CALLS, reserved) - set(_declarations(later)))
+    return sorted(
+        each.text for each in _reachable(released, UPGRADE_CALLS, reserved | _RETIRED) - set(_declarations(later))
+    )
 
 
 def _reachable(
@@ -102,7 +115,7 @@ def _of_message(scope: str, message: DescriptorProto) -> Iterator[_Declaration]:
         kind = f"{FieldDescriptorProto.Label.Name(field.label)} {FieldDescriptorProto.Type.Name(field.type)}"
         # `optional` is a oneof as well.
         oneof = f" in {message.oneof_decl[field.oneof_index].name}" if field.HasField("oneof_index") else ""
-        text = f"{name}.{RENAMED_FIELDS.get(field.name, field.name)} = {field.number}, {kind}{field.type_name}{oneof}"
+        text = f"{name}.{field.name} = {field.number}, {kind}{field.type_name}{oneof}"
         yield _Declaration(name, field.number, text, (field.type_name,))
     for nested in message.nested_type:
         yield from _of_message(name, nested)

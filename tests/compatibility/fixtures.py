@@ -15,9 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 import orch
-from compatibility.descriptors import RENAMED_FIELDS
 from orch_manager.store.schema import StoreObject
-from orch_model.compatibility import is_newer
 from support.cluster.playground_driver import Playground
 
 DIRECTORY = Path(__file__).parent
@@ -51,9 +49,8 @@ class Release:
         return target
 
 
+#: The releases whose state this version reads. Earlier ones keep their stack files, and what tests of refusals need.
 RELEASES = [Release(path.parent) for path in sorted(DIRECTORY.glob("*/protocol.binpb"))]
-#: Those with teams, a backup target, standbys and the stack "office".
-RELEASES_SINCE_0_2 = [release for release in RELEASES if is_newer(str(release), "0.2")]
 
 
 def wiki_status(cluster: Playground, credentials: str) -> str:
@@ -87,7 +84,7 @@ def losses(recorded: Any, found: Any, path: str = "") -> Iterator[str]:
     """Yields the recorded values that are missing or have changed. A later version may add keys."""
     if isinstance(recorded, dict) and isinstance(found, dict):
         for key, value in recorded.items():
-            yield from losses(value, found.get(RENAMED_FIELDS.get(key, key)), f"{path}/{key}")
+            yield from losses(value, found.get(key), f"{path}/{key}")
     elif isinstance(recorded, list) and isinstance(found, list) and len(recorded) == len(found):
         for position, pair in enumerate(zip(recorded, found, strict=True)):
             yield from losses(*pair, f"{path}/{position}")

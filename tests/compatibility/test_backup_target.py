@@ -8,14 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from compatibility.fixtures import PASSWORD, RELEASES_SINCE_0_2, Release
+from compatibility.fixtures import PASSWORD, RELEASES, Release
 from support.cluster.playground_driver import Playground, unique_subnet
 from support.cluster.shared_playgrounds import running_playground
 
-#: The marker is on each release, because CI fails for a promise that is skipped for lack of fixtures.
-RELEASES = [pytest.param(release, marks=pytest.mark.slow) for release in RELEASES_SINCE_0_2]
 
-
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_cluster_is_restored(release: Release, tmp_path: Path) -> None:

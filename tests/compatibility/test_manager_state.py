@@ -1,4 +1,4 @@
-"""A manager continues from the state directory, the etcd prefix and the backup of every release."""
+"""A manager continues from the state directory, the etcd prefix and the backup of the previous release."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ import pytest
 
 import orch
 from compatibility.fixtures import (
-    PASSWORD,
     RELEASES,
-    RELEASES_SINCE_0_2,
     VARIABLES,
     Release,
     as_json,
@@ -87,8 +85,7 @@ async def stored_objects(release: Release, directory: Path) -> dict[str, dict[st
     async with running_store(release, directory) as store:
         await store.update(lambda transaction: transaction.create(Secret(id="added")), reason="test")
     async with running_store(release, directory) as store:
-        values = VARIABLES.values() if release in RELEASES_SINCE_0_2 else [PASSWORD]
-        assert {secret.spec.data.decode() for secret in store.all(Secret)} == {"", *values}
+        assert {secret.spec.data.decode() for secret in store.all(Secret)} == {"", *VARIABLES.values()}
         assert len(store.engine.members) == 1
         objects = by_kind(item for kind in KINDS for item in store.all(kind))
     del objects["Secret"]["added"]
@@ -143,16 +140,6 @@ def test_backup(release: Release, tmp_path: Path) -> None:
     assert is_issued_by(restored.identity.certificate_pem, [worker.roots_pem])
 
 
-async def check_teams(client: orch.Client) -> None:
-    """The recorded stack mounts a file of the host, and routes a host that its prefix was not granted."""
-    shop, other = await client.teams.list()
-    assert (shop.members, shop.team.domains, shop.stacks, other.team.tasks) == (["ci"], ["*.example.com"], [], 20)
-    info = await client.cluster.info()
-    assert not info.cluster.HasField("upgrade_notes")
-    (finding,) = info.upgrade_findings
-    assert finding.command == "orch team set shop --allow bind-ro:/bin/busybox --domain shop.localhost --adopt"
-
-
 @pytest.mark.parametrize("source", ["directory", "backup"])
 def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str) -> None:
     """A manager converts the state, serves its history, and finds nothing to change in the same stack file."""
@@ -160,9 +147,8 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
     identity = IdentityStore(state).load()
     assert identity is not None
     stacks = [orch.load_stack(release.directory / "stack.yml", name="shop", environment=VARIABLES)]
-    if release in RELEASES_SINCE_0_2:
-        office = orch.load_stack(release.directory / "office.yml", name="office", environment=VARIABLES)
-        stacks.append(office._replace(builds=()))  # a plan would wait for the nodes, to look for the image
+    office = orch.load_stack(release.directory / "office.yml", name="office", environment=VARIABLES)
+    stacks.append(office._replace(builds=()))  # a plan would wait for the nodes, to look for the image
 
     async def scenario(run_dir: Path) -> None:
         directory, key = state / "manager", parse_key(release.expected["unlock_key"])
@@ -187,8 +173,6 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
                 for stack in stacks:
                     plan = await client.stacks.plan(stack, resolve_image="changed")
                     assert [as_json(change) for change in plan.changes if change.change != CHANGE_KIND_NONE] == []
-                if str(release) == "0.1.0":
-                    await check_teams(client)
         finally:
             stop.set()
             await running

@@ -1,4 +1,4 @@
-"""A node continues from the state directory and the run directory of every release."""
+"""A node continues from the state directory and the run directory of the previous release."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 from compatibility.fixtures import (
     PASSWORD,
     RELEASES,
-    RELEASES_SINCE_0_2,
     SUBNET,
     VARIABLES,
     Release,
@@ -127,8 +126,6 @@ def test_history_of_usage(release: Release, worker: Path) -> None:
 
 def test_history_of_requests(release: Release, worker: Path) -> None:
     """The node still knows the request that it has passed on."""
-    if release not in RELEASES_SINCE_0_2:
-        return
     history, now_ms = RequestHistory(), release.expected["unix_ms"] // 10_000 * 10_000
     history.load((worker / "state/usage/requests").read_bytes())
     call = partial(UsageCall, since_unix_ms=now_ms - 1_200_000, step_ms=10_000, steps=120)
@@ -175,8 +172,7 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
         assert files == f"first order\n{PASSWORD}"
         cluster.orch("cp", "note:/note", str(tmp_path))
         assert (tmp_path / "note").read_text() == "kept\n"
-        if release in RELEASES_SINCE_0_2:
-            check_office(cluster)
+        check_office(cluster)
 
 
 def check_office(cluster: Playground) -> None:

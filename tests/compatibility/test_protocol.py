@@ -1,4 +1,4 @@
-"""The protocol keeps the messages that any release has stored, and what an upgrade from the last one needs."""
+"""The protocol keeps the messages that the previous release has stored, and what an upgrade from it needs."""
 
 from collections.abc import Callable
 from typing import Any
@@ -8,13 +8,11 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorS
 
 from compatibility.descriptors import STORED, UPGRADE_CALLS, broken_storage, broken_upgrade, current
 from compatibility.fixtures import RELEASES, Release
-from orch_model.compatibility import version_key
-from orch_proto.version import VERSION
 
 
 def test_a_release_is_recorded() -> None:
     """Without fixtures, the tests in this directory would be skipped."""
-    assert "0.1.0" in map(str, RELEASES)
+    assert RELEASES
 
 
 def protocol_of(release: Release) -> FileDescriptorSet:
@@ -27,13 +25,10 @@ def test_stored_messages_are_unchanged(release: Release) -> None:
     assert not broken_storage(protocol_of(release), current())
 
 
-def test_the_last_release_can_be_upgraded() -> None:
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_the_last_release_can_be_upgraded(release: Release) -> None:
     """Its nodes and managers understand this version until it is their turn."""
-    # In a release, this version has fixtures too. They must not stand in for those of the release before it.
-    own = [release for release in RELEASES if str(release) == VERSION]
-    last = max(set(RELEASES).difference(own), key=lambda release: version_key(str(release)))
-    for release in (last, *own):
-        assert not broken_upgrade(protocol_of(release), current())
+    assert not broken_upgrade(protocol_of(release), current())
 
 
 def test_the_guarded_names_exist() -> None:

@@ -64,10 +64,16 @@ def assigned_routes(service: Service) -> list[Route]:
 
 
 def guarded_names(service: Service) -> set[str]:
-    """Returns a service's guarded hosts and the wildcards that could serve them. Only ingress nodes get these."""
+    """Returns a service's guarded hosts and the wildcards that could serve them. Only ingress nodes get these.
+
+    With a login, all its hosts count, because a node needs the guards to remove a forged identity from requests.
+    """
     if service.pending_delete:
         return set()
-    return {*service.guards, *map(wildcard_of, service.guards)}
+    hosts = set(service.guards)
+    if any(each.guard.login for each in service.guards.values()):
+        hosts.update(route.host for route in served_routes(service))
+    return {*hosts, *map(wildcard_of, hosts)}
 
 
 def assigned_guards(service: Service) -> dict[str, AssignedGuard]:

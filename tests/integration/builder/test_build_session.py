@@ -1,6 +1,5 @@
 """Build sessions between client and node: context upload and caching."""
 
-import asyncio
 import json
 import os
 import socket
@@ -8,16 +7,11 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from orch import BuildEvent, BuildEventKind, BuildResult, BuildSource, FailedPrecondition, InvalidArgument
-from orch._builds.attempts import JoinedProgress, run_to_end
+from orch import BuildEvent, BuildEventKind, FailedPrecondition, InvalidArgument
 from orch._builds.listing import list_directory, read_ignore_rules
-from orch._builds.local_source import local_source
-from orch._builds.session import OnEvent
-from orch._builds.transports import run_on_socket
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.errors import BuildError
@@ -308,57 +302,30 @@ def test_context_is_never_written_through_a_link(tmp_path: Path, change: str) ->
     assert (list(outside.iterdir()), outside.stat().st_mode) == ([outside / "old"], before.st_mode)
 
 
-def test_an_old_node_refuses_only_what_it_would_ignore() -> None:
-    """It never asks for a secret, so a build that has one needs the new version. No secret is in the request."""
-    whole = "FROM scratch\nCOPY . /"
-    assert request_of(Build("", inline=whole, labels={"a": "b"}))["version"] == 1
-    request = request_of(Build("", inline=whole, secrets={"unused": b"x"}))
-    assert (request["version"], "unused" in json.dumps(request)) == (protocol.VERSION, False)
+def test_a_request_contains_no_secret() -> None:
+    """It only says that the node may ask for one."""
+    request = request_of(Build("", inline="FROM scratch\nCOPY . /", secrets={"unused": b"x"}))
+    assert request["has_credentials"]
+    assert "unused" not in json.dumps(request)
 
 
-def test_an_old_node_gets_the_whole_context(tmp_path: Path) -> None:
-    """It would run the triggers of a base image on a partial one, so it refuses that, and the client starts again."""
-    (tmp_path / "unused").touch()
-    listings = []
-
-    async def old_node(request: dict[str, Any], source: BuildSource, on_event: OnEvent) -> BuildResult:
-        listings.append([entry[0] for entry in request["context"]["entries"]])
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            if request["version"] == 1:
-                BuildSession(theirs).send_json(protocol.RESULT, {"id": "sha256:0"})
-            else:
-                BuildSession(theirs).send_json(protocol.FAILURE, {"code": "FAILED_PRECONDITION", "message": "no"})
-            ours.settimeout(0)
-            return await run_on_socket(ours, request, source, on_event)
-
-    async def run() -> BuildResult:
-        build = Build(str(tmp_path), inline="FROM base")
-        async with local_source(build) as source:
-            return await run_to_end(build, source, old_node, JoinedProgress(None))
-
-    assert (asyncio.run(run()).image_id, listings) == ("sha256:0", [[], ["unused"]])
-
-
-def test_an_old_client_is_not_asked() -> None:
-    """Its request has its secrets, agents and logins."""
-    request = read_request({"version": 1, "secrets": {"s": "eA=="}, "ssh": ["a"], "logins": {"r": ["u", "p", ""]}})
-    old = ClientCredentials(request, lambda _kind, question: pytest.fail(f"asked {question}"))
-    assert (old.secret("s"), old.secret("t"), old.has_agent("a"), old.has_agent("b")) == (b"x", None, True, False)
-    assert (bool(old.login("r")), old.login("other")) == (True, None)
+def test_a_client_without_credentials_is_not_asked() -> None:
+    """A client of 0.2.0 sends such a request with version 1."""
+    client = ClientCredentials(read_request({"version": 1}), lambda _kind, question: pytest.fail(f"asked {question}"))
+    assert (client.secret("s"), client.has_agent("a"), client.login("r")) == (None, False, None)
 
 
 def test_a_request_is_typed_but_need_not_be_utf_8(tmp_path: Path) -> None:
     """Paths and arguments are bytes, and a context with such a path is cached like any other."""
     odd = "caf\udce9"
-    values = {"version": protocol.VERSION, "dockerfile": odd, "build_args": {odd: odd}, "secrets": {"s": "/w=="}}
+    values = {"version": protocol.VERSION, "dockerfile": odd, "build_args": {odd: odd}}
     request = read_request({**values, "context": {"entries": [[odd, stat.S_IFREG | 0o644, 0, 1, 1, 1]]}})
-    assert (request.dockerfile, request.build_args, request.secrets) == (odd, {odd: odd}, {"s": b"\xff"})
+    assert (request.dockerfile, request.build_args) == (odd, {odd: odd})
     for needed in ([0], []):
         with BuildContextStore(tmp_path).opened(context_key("me", odd)) as received:
             assert received.compare(request.context.entries) == needed
             received.receive(needed, lambda _position: iter([b"x"]), "")
-    for wrong in ({"names": "web"}, {"shm_bytes": -1}, {"secrets": {"s": odd}}, {"ulimits": {"nofile": [1]}}):
+    for wrong in ({"names": "web"}, {"shm_bytes": -1}, {"ulimits": {"nofile": [1]}}):
         with pytest.raises(BuildError, match="malformed"):
             read_request({**values, **wrong})
 

@@ -129,14 +129,14 @@ def test_requests_add_up_over_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     async def scenario() -> None:
         async with serving(tmp_path) as pages:
             (service,) = pages.feed.snapshot().services
-            busy, quiet, old = pages.cluster.nodes
+            busy, quiet, broken = pages.cluster.nodes
             assert busy.requests
             assert quiet.requests
             at = now_unix_ms() - 3 * STEP_MS
             busy.requests.record(at - STEP_MS, {service: counts(10, 0, math.inf)})
             busy.requests.record(at, {service: counts(90, 0, 10), "other": counts(7, 7, 5)})
             quiet.requests.record(at, {service: counts(10, 5, 1000)})
-            old.requests = None
+            broken.requests = None
             chart = await pages.first("traffic.chart", id=service, hours=1)
             steps = zip(*(chart[name] for name in ("requests", "errors", "median", "slow")), strict=True)
             assert [step for step in steps if any(step)] == [(1, 0, 10_000, 10_000), (10, 0.5, 7.8, 750)]

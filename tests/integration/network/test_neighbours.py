@@ -218,8 +218,8 @@ def test_another_program_that_forwards_is_reported_and_can_be_allowed(lab: Lab, 
 
 
 @pytest.mark.parametrize("has_vpn", [False, True])
-def test_an_upgrade_closes_a_node_unless_it_routes(lab: Lab, private: str, *, has_vpn: bool) -> None:
-    """0.1.0 leaves its tables and forwarding, but no record of who turned that on."""
+def test_a_node_without_its_record_is_closed_unless_it_routes(lab: Lab, private: str, *, has_vpn: bool) -> None:
+    """The tables and forwarding are still there, but the record of who turned forwarding on is missing."""
     start(lab).close()
     lab.kill()
     store = DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None)

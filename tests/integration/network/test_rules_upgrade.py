@@ -20,7 +20,7 @@ from support.process_state import in_network_namespace
 if TYPE_CHECKING:
     from support.network.lab import Lab
 
-#: The old release runs this, because its requests have other fields.
+#: The old release runs this, because its requests may have other fields.
 DEPLOY = """
 import sys
 from orch_network.client import NetworkClient
@@ -58,7 +58,6 @@ def test_connections_survive_the_upgrade(lab: Lab, tmp_path: Path) -> None:
     subprocess.run([python, "-I", "-c", DEPLOY, lab.root / "network.sock"], check=True)
     tool(lab.node_path, "nft", "add rule ip orch user tcp dport 9 drop")
     maps = listed(lab, "map")
-    assert not any("comment" in rule for rule in listed(lab, "rule"))
     targets = {lab.client_path: (lab.NODE_ADDRESS, 8080), lab.task_path("client"): ("10.0.1.2", 80)}
     done = Event()
 

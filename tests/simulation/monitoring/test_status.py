@@ -4,11 +4,9 @@ import asyncio
 
 import pytest
 
-from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.conversions import convert
 from orch_model.status.problem import Repair, RepairKind
 from orch_model.status.problems import Severity
-from orch_proto.objects_pb2 import Cluster, Node, Task
+from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import (
     FAILURE_ACTION_ROLLBACK,
@@ -167,32 +165,3 @@ def test_what_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
     for state in (TASK_STATE_COMPLETE, TASK_STATE_FAILED):
         run(scenario(state, is_job=False))
         run(scenario(state, is_job=True))
-
-
-@pytest.mark.parametrize("attaches", [False, True])
-def test_a_shortage_from_the_middle_of_an_upgrade_is_stored_afterwards(*, attaches: bool) -> None:
-    """An old manager could not read it, and the node does not report it twice."""
-
-    def as_first_release(transaction: Transaction) -> None:
-        old = transaction.edit(Cluster, "cluster")
-        old.schema_version = 1
-        transaction.update(old)
-
-    async def scenario() -> None:
-        async with deployed(stack(service("web", 1))) as cluster:
-            registry, agent = cluster.manager.registry, cluster.agents[0]
-            await cluster.store.update(as_first_release, reason="test")
-            agent.description.shortages.add(capacity={"resource": "space", "path": "/state", "used": 97, "free": 3})
-            if attaches:
-                registry.sessions[agent.node_id].end("test", reconnect=True)
-            else:
-                await registry.describe(registry.sessions[agent.node_id], agent.description)
-            await asyncio.sleep(2)
-            assert not any(node.description.shortages for node in cluster.store.all(Node))
-            await cluster.store.update(convert, reason="test")
-            session = registry.sessions[agent.node_id]
-            await registry.describe(session)  # as at a heartbeat
-            assert any(node.description.shortages for node in cluster.store.all(Node))
-            assert session.unwritten is None
-
-    run(scenario())

@@ -43,7 +43,7 @@ class Images:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.pulled: set[tuple[str, str]] = set()
         self.is_reachable = True
-        #: Whether the nodes report platforms. Without that, the state is that of 0.1.0.
+        #: Whether the nodes report platforms.
         self.tells_platforms = True
         #: For each request to the registry, whether it needed the platforms.
         self.lookups: list[bool] = []
@@ -201,7 +201,7 @@ def test_a_rollback_restores_the_platforms_without_the_registry(images: Images, 
 
 @pytest.mark.parametrize("entrance", ["deploy", "deploy what has changed", "update"])
 def test_learning_the_platforms_is_not_a_change(images: Images, entrance: str) -> None:
-    """A pin of 0.1.0 gets them without a new task, revision or version, and has them after a later rollback."""
+    """A pin that lacks them gets them without a new task, revision or version, and has them after a rollback."""
     on_arm = 'task {placement {constraints: "node.id==node1"}}'
     images.pulled, images.tells_platforms = {("node0", "both")}, False
 

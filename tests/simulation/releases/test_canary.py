@@ -295,7 +295,8 @@ def test_each_version_keeps_its_port() -> None:
 
     def ports(cluster: Cluster) -> tuple[int, dict[str, int]]:
         described = describe(cluster.store, cluster.web)
-        return described.routes[0].port, dict(described.previous_ports)
+        earlier = {route: port for targets in described.targets.values() for route, port in targets.ports.items()}
+        return described.routes[0].port, earlier
 
     async def scenario() -> None:
         async with deployed(version(1, 3, ROUTE.replace("80", "79")), version(1, 3, ROUTE)) as cluster:

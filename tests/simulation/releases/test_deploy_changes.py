@@ -9,7 +9,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_manager.state import task_states
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan
 from orch_proto.objects_pb2 import Config, Network, Secret, Task
@@ -168,7 +168,7 @@ def test_prune_removes_secrets_configs_and_networks() -> None:
             assert cluster.counts() == [2, 2, 2]
             await cluster.deploy(shop())
             assert cluster.counts() == [1, 2, 2]
-            assert not any(map(is_listed, (*cluster.store.all(Secret), *cluster.store.all(Config))))  # type: ignore[arg-type]
+            assert all(map(is_obsolete, (*cluster.store.all(Secret), *cluster.store.all(Config))))  # type: ignore[arg-type]
             with pytest.raises(FailedPrecondition, match=r"(?s)removed: network.*orch stack rollback shop"):
                 await cluster.roll_back()
             for number in range(10):
@@ -202,6 +202,6 @@ def test_prune_keeps_what_another_stack_uses() -> None:
             response = await cluster.manager.control.stacks.apply(ApplyStackRequest(spec=shop(), prune=True))
             assert response.warnings == ["secret key is not removed: service blog_app uses it"]
             await asyncio.sleep(15)
-            assert (cluster.counts()[0], is_listed(cluster.store.all(Secret)[0])) == (2, True)
+            assert (cluster.counts()[0], is_obsolete(cluster.store.all(Secret)[0])) == (2, False)
 
     run(scenario())

@@ -61,6 +61,7 @@ class Site:
                 counts = RouteCounts(service_id=task.service_id, host=HOST, spec_version=task.spec_version)
                 counts.requests = self.requests
                 counts.errors = self.requests if task.spec.container.env[0][2:] in self.failing else 0
+                counts.successes = counts.requests - counts.errors
                 report.counts.append(counts)
             for node_id in self.reporting:
                 self.cluster.manager.registry.traffic.record(node_id, report)

@@ -61,7 +61,6 @@ SAMPLES = {
 }
 NOT_IN_STACKS = {
     "task.force_update",
-    "task.grants",
     "task.image_platforms",
     "task.pod_version",
     "task.standalone",

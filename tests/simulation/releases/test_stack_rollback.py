@@ -11,7 +11,7 @@ from orch_gateway.web.rows import _stack_row
 from orch_manager.api.stacks.rollback import diff
 from orch_manager.relay.images_in_use import images_in_use
 from orch_model.enums import enum_word
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_REPLACE,
@@ -103,7 +103,7 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
             await roll_back(cluster, request_id="once")
             assert {item.id: item.spec for item in cluster.store.all(Service)} == before
             assert len(tasks & cluster.running().keys()) == 3
-            assert [item.spec.data for item in filter(is_listed, cluster.store.all(Secret))] == [b"one"]
+            assert [item.spec.data for item in cluster.store.all(Secret) if not is_obsolete(item)] == [b"one"]
             assert not diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
             assert (await roll_back(cluster, request_id="once")).version == 3
             with pytest.raises(FailedPrecondition, match="rolled back to version 1 already"):
@@ -133,7 +133,7 @@ def test_a_rotated_secret_is_named_or_kept(rotation: str, *, keep: bool) -> None
             response = await roll_back(cluster, 0 if keep and rotation != "pruned" else 1, keep_secrets=keep)
             secret = cluster.store.get(Secret, cluster.web.spec.task.container.secrets[0].secret_id) or Secret()
             assert (response.restored_version, secret.spec.data) == (1, b"fresh" if keep else b"leaked")
-            assert is_listed(secret)
+            assert not is_obsolete(secret)
             assert ["older content of secret key " in text for text in response.warnings] == ([] if keep else [True])
             if not keep:
                 assert not (await roll_back(cluster, 3)).warnings
@@ -150,7 +150,7 @@ def test_a_rollback_brings_back_what_was_pruned() -> None:
             await cluster.converge()
             secret = cluster.store.get(Secret, cluster.web.spec.task.container.secrets[0].secret_id)
             assert secret is not None
-            assert (secret.spec.data, is_listed(secret), len(cluster.running())) == (b"one", True, 4)
+            assert (secret.spec.data, is_obsolete(secret), len(cluster.running())) == (b"one", False, 4)
 
     run(scenario())
 

@@ -29,6 +29,7 @@ def visit(cluster: Routed, requests: int, errors: int = 0, node_id: str = "node1
     cluster.counts[node_id] = []
     if requests:
         cluster.count(node_id, requests=requests, errors=errors)
+        details.setdefault("successes", requests - errors)
         cluster.count(node_id, spec_version=cluster.web.spec_version, requests=requests, errors=errors, **details)
 
 

@@ -16,7 +16,7 @@ from orch_manager.store.guards import holders, settle_guards
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.guards import assigned_guards, assigned_routes
 from orch_model.ingress.syntax import route_name
-from orch_model.labels import is_listed
+from orch_model.labels import is_obsolete
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -310,7 +310,7 @@ async def test_guards_always_fit_into_what_nodes_get(world: World) -> None:
 
 
 @simulated
-async def test_an_old_node_gets_no_host_of_a_service_with_a_login(world: World) -> None:
+async def test_a_node_without_guards_gets_no_host_of_a_service_with_a_login(world: World) -> None:
     """It would pass a forged identity on."""
     await world.deploy(web=web(f"{LOGIN}, open.test"), sso=web("auth.test"))
     store = world.cluster.store
@@ -492,7 +492,7 @@ async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: Wor
         assert "a.test keeps its latest guard" in said(await world.roll_back_stack(to=version))
         await world.settle()
         assert (passwords(world), in_force(world).guard.allow) == ("ann:two", ["10.0.0.0/8"])
-        assert is_listed(world.cluster.store.find(Secret, name="shop_new")[0])
+        assert not is_obsolete(world.cluster.store.find(Secret, name="shop_new")[0])
 
 
 @simulated

@@ -279,18 +279,6 @@ async def test_nodes_that_cannot_serve_routes_are_named(world: World) -> None:
 
 
 @simulated
-async def test_nodes_that_ignore_an_option_are_named(world: World) -> None:
-    await world.cluster.stop()
-    engine = world.cluster.agents[1].description.engine
-    engine.version, engine.protocol_version = "0.1.0", 2
-    await world.cluster.start()
-    await asyncio.sleep(10)
-    for option, is_ignored in (("port: 80", False), ("sticky: true", True), ("protocol: h2c", True)):
-        response = await world.deploy(web=web(f"{{host: a.test, {option}}}"))
-        assert any("node1 (0.1.0)" in warning for warning in response.warnings) == is_ignored
-
-
-@simulated
 async def test_a_team_routes_only_its_domains(world: World) -> None:
     """It keeps a domain while it routes a host there. Two teams never share a domain."""
     await world.allow("shop")

@@ -229,10 +229,10 @@ def test_the_figures_of_all_nodes_add_up_by_version() -> None:
         await cluster.set_team(domains=[HOST])
         await asyncio.sleep(5)
         cluster.count("node0", requests=45, in_flight=2)
-        cluster.count("node0", spec_version=1, requests=45, in_flight=2)
+        cluster.count("node0", spec_version=1, requests=45, successes=45, in_flight=2)
         cluster.count("node1", requests=55, errors=5)
-        cluster.count("node1", spec_version=1, requests=45)
-        cluster.count("node1", spec_version=2, requests=10, errors=5)
+        cluster.count("node1", spec_version=1, requests=45, successes=45)
+        cluster.count("node1", spec_version=2, requests=10, errors=5, successes=5)
         cluster.count("node2", requests=5, errors=5, in_flight=1)
         version = cluster.web.meta.version_index
         await asyncio.sleep(10 * PERIOD_S)

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from orch_manager.state import task_states
-from orch_proto.objects_pb2 import EngineDescription, Task
+from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 from support.simulation.agents import SimulatedAgent
@@ -25,12 +25,9 @@ def once(completions: int | None = 1) -> ServiceSpec:
 
 
 @asynccontextmanager
-async def deployed(spec: ServiceSpec, *, has_old_agents: bool = False) -> AsyncIterator[JobCluster]:
+async def deployed(spec: ServiceSpec) -> AsyncIterator[JobCluster]:
     cluster = JobCluster(1, nodes=2)
     cluster.behaviour.step_s = 0.5
-    if has_old_agents:
-        for agent in cluster.agents:
-            agent.description.engine.CopyFrom(EngineDescription(version="0.1.0", protocol_version=2))
     await cluster.start()
     try:
         await asyncio.sleep(2)
@@ -57,7 +54,7 @@ def starts(cluster: JobCluster) -> int:
     return sum(agent.starts for agent in cluster.agents)
 
 
-@pytest.mark.parametrize("variant", ["plain", "schedule", "max_attempts", "grace", "new leader", "old agents"])
+@pytest.mark.parametrize("variant", ["plain", "schedule", "max_attempts", "grace", "new leader"])
 def test_a_task_that_never_started_moves(variant: str) -> None:
     """Its node has it, but starts it neither during the partition nor afterwards."""
     spec = job(1) if variant in ("schedule", "max_attempts") else once()
@@ -69,7 +66,7 @@ def test_a_task_that_never_started_moves(variant: str) -> None:
         spec.task.disconnect_grace_ms = 3_600_000
 
     async def scenario() -> None:
-        async with deployed(spec, has_old_agents=variant == "old agents") as cluster:
+        async with deployed(spec) as cluster:
             lost = await cut_off(cluster, task_states.ASSIGNED + 1)
             if variant == "new leader":
                 await cluster.stop()

@@ -149,7 +149,7 @@ async def test_new_limits_of_a_sharer_replace_no_pod(cluster: PodCluster) -> Non
 
 @simulated
 async def test_a_sharer_finishes_an_update_of_its_own(cluster: PodCluster) -> None:
-    """0.1.0 began such updates. Each pod is replaced once."""
+    """Each pod is replaced once."""
     vpn = member("vpn")
     vpn.update.order = types.UPDATE_ORDER_START_FIRST
     await cluster.settle(vpn, member("app", "vpn"))

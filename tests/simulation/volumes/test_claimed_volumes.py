@@ -13,13 +13,12 @@ from orch_manager.api.volume_transfers.planning import suitable_targets
 from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.backups.records import record_removal
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id, unneeded
-from orch_manager.state.volume_copies import copy_on, record_created, record_found
-from orch_manager.store.tables import cluster_of
+from orch_manager.state.volume_copies import record_created, record_found
 from orch_manager.store.transaction import Transaction
 from orch_proto.backups_pb2 import SavedBackup
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Cluster, Node
+from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.backup_rig import Nodes, Rig, with_target
@@ -162,22 +161,6 @@ async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_starte
     imported = partial(record_created, volume="shop_new", node_id="node1", holds_data=True)
     await rig.cluster.store.update(imported, reason="test")
     assert suitable_targets(rig.cluster.store, "cannot drain", ["shop_new"], "node1") == ["node2"]
-
-
-@with_target
-async def test_a_claim_during_an_upgrade_writes_no_new_field(rig: Rig) -> None:
-    """A manager of 0.1.0 stops at the record that clears such a field again."""
-
-    def write(transaction: Transaction) -> None:
-        cluster = transaction.edit(Cluster, cluster_of(transaction).id)
-        cluster.schema_version = 1
-        transaction.update(cluster)
-        record_found(transaction, "node1", LocalVolume(name="found", is_subvolume=True))
-
-    await rig.cluster.store.update(write, reason="test")
-    copy = copy_on(rig.cluster.store, "found", "node1")
-    assert copy is not None
-    assert (copy.is_unconfirmed, copy.is_subvolume) == (False, False)
 
 
 @with_target

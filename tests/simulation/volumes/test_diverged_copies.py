@@ -12,14 +12,11 @@ import pytest
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.relay.transfer_streams import TransferStreams
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, copies_of, forget, record_found
-from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.conversions import convert
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, forget
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer
-from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeReport
-from orch_proto.objects_pb2 import Cluster
+from orch_proto.node_pb2 import NodeCall, VolumeReport
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
 from orch_rpc.errors import FailedPrecondition
@@ -280,24 +277,6 @@ async def test_moves_and_imports_are_events(cluster: SimulatedCluster) -> None:
         "imported: to node2",
         "was marked as diverged: its copy on node1 may have data that no other has",
     ]
-
-
-@simulated
-async def test_the_superseded_copies_of_the_first_release_are_kept(cluster: SimulatedCluster) -> None:
-    """The new state is not written before the conversion, because an old manager would let tasks mount such a copy."""
-
-    def as_first_release(transaction: Transaction) -> None:
-        old = transaction.edit(Cluster, "cluster")
-        old.schema_version = 1
-        transaction.update(old)
-        record_found(transaction, "node0", LocalVolume(name="data", superseded_below=1))
-        assert [copy.state for copy in copies_of(transaction, "data")] == [SUPERSEDED, CURRENT, SUPERSEDED]
-
-    await transfer(cluster, MOVE, "node1")
-    await cluster.store.update(as_first_release, reason="test")
-    await cluster.store.update(convert, reason="test")
-    await assert_kept(cluster)
-    await assert_removable(cluster)
 
 
 async def restart_leader(cluster: SimulatedCluster) -> None:

@@ -244,7 +244,9 @@ class FakeControl(ControlServicer):
             self.images |= set(build_request["names"])
             self.image_labels |= dict.fromkeys(build_request["names"], build_request.get("labels", {}))
             session.send_json(build_session.EVENT, ["started", 1, "[1/1] FROM scratch", 0])
-            session.send_json(build_session.RESULT, {"id": "sha256:1"})
+            session.send_json(
+                build_session.RESULT, {"id": "sha256:1", "digest": "", "manifests": {}, "local_bases": {}}
+            )
             node.close()
 
         async for request in requests:

@@ -69,7 +69,7 @@ class SimulatedNode:
         )
         self.tasks: dict[str, objects.Task] = {}
         self.history = UsageHistory()
-        #: None answers as a node of 0.1.0 does.
+        #: With None, the node answers with an error.
         self.requests: RequestHistory | None = RequestHistory()
         self.attached = asyncio.Event()
         self.usage_calls = 0
@@ -125,6 +125,8 @@ class SimulatedNode:
         result = NodeCallResult(call_id=call.call_id)
         if call.usage.detail == call.usage.DETAIL_REQUESTS and self.requests:
             result.usage.CopyFrom(self.requests.answer(call.usage))
+        elif call.usage.detail == call.usage.DETAIL_REQUESTS:
+            result.error.code, result.error.message = "INTERNAL", "it has no history of requests"
         elif call.HasField("usage"):
             self.usage_calls += 1
             result.usage.CopyFrom(self.history.answer(call.usage, 0))  # the last readings never grow old

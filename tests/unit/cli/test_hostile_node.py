@@ -94,7 +94,7 @@ def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) ->
     ("kind", "response"),
     [
         *((session.NEED, request) for request in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
-        (session.RESULT, {"id": "--privileged other"}),
+        (session.RESULT, {"id": "--privileged other", "digest": "", "manifests": {}, "local_bases": {}}),
         (session.EVENT, ["done", 1, "", "soon"]),
         (session.FAILURE, []),
         (session.QUESTION, ["file", "../key"]),

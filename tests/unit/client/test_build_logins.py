@@ -35,7 +35,11 @@ def test_a_worker_that_orch_chooses_gets_only_the_logins_of_its_build(
 ) -> None:
     """That includes the one to which a manager moves a build because of the team's constraints."""
     frames = [protocol.frame(protocol.QUESTION, protocol.encode_json([protocol.LOGIN, name])) for name in ALL]
-    frames.append(protocol.frame(protocol.RESULT, protocol.encode_json({"id": "sha256:1"})))
+    frames.append(
+        protocol.frame(
+            protocol.RESULT, protocol.encode_json({"id": "sha256:1", "digest": "", "manifests": {}, "local_bases": {}})
+        )
+    )
     stream = AsyncMock()
     stream.receive.side_effect = [RelayOutput(data=b"".join(frames)), RelayOutput(result={})]
     monkeypatch.setattr(transports, "node_stream", lambda *_: nullcontext(stream))

@@ -44,8 +44,6 @@ class Cluster:
         self.runs: list[tuple[str, dict[str, object]]] = []
         self.events: list[BuildEvent] = []
         self.responses: list[NodeResponse] = []
-        self.is_old = False
-        self.version = 0
 
     async def list(self) -> Any:
         return self.nodes
@@ -62,11 +60,10 @@ class Cluster:
     async def run(
         self, chosen: str | Node, request: dict[str, Any], _source: BuildSource, on_event: Any
     ) -> BuildResult:
-        self.version = request["version"]
         self.runs.append((chosen if isinstance(chosen, str) else chosen.id, {key: request.get(key) for key in FIELDS}))
         await on_event(BuildEvent(BuildEventKind.STARTED, 1, "[1/1] FROM scratch"))
         await on_event(BuildEvent(BuildEventKind.STARTED, 2, "exporting to image"))
-        return BuildResult("id", f"digest {len(self.runs)}", None if self.is_old else {"a/b": [len(self.runs)]})
+        return BuildResult("id", f"digest {len(self.runs)}", {"a/b": [len(self.runs)]})
 
     def build(self, *names: str, node: str = "", **fields: Any) -> BuildResult:
         build = Build("", platforms=names, **{"image": "a/b", "push": True, **fields})
@@ -129,15 +126,6 @@ def test_a_base_without_a_name_keeps_the_build_on_the_usual_node(cluster: Cluste
     cluster.build("arm64", named={"base": "docker-image://sha256:1"})
     cluster.build("arm64", named={"base": "docker-image://a/base@sha256:1"})
     assert [node_id for node_id, _ in cluster.runs] == ["", "pi"]
-
-
-def test_a_node_that_ignores_the_cache_is_noticed(cluster: Cluster) -> None:
-    """A node of 0.1.0 refuses the version of a push, but builds without writing a cache."""
-    cluster.build("amd64")
-    assert cluster.version == 2
-    cluster.is_old = True
-    cluster.build(push=False, cache_to=["a/cache"])
-    assert (cluster.events[-1].kind, cluster.version) == (BuildEventKind.WARNING, 1)
 
 
 def test_a_stale_name_that_stays_is_reported(cluster: Cluster) -> None:

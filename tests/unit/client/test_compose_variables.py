@@ -85,13 +85,10 @@ def test_same_result_as_compose(
         ("", "COMPOSE_CONVERT_WINDOWS_PATHS=true", "COMPOSE_CONVERT_WINDOWS_PATHS"),
         ("DOCKER_DEFAULT_PLATFORM=linux/arm64", "", "platform:"),
         ("COMPOSE_PROFILES=typo", "", "no service has the profile 'typo'"),
-        ("COMPOSE_FILE=sub/x.yml", "", "--stack shop"),
-        ("COMPOSE_ENV_FILES=name.env", "", "--stack shop"),
-        ("COMPOSE_DISABLE_ENV_FILE=1", "COMPOSE_PROJECT_NAME=old", "--stack old"),
     ],
 )
 def test_surprises_are_reported(shell: str, dotenv: str, warning: str) -> None:
-    """A variable without effect causes a warning, and so does one that changes the name that 0.1.0 chose."""
+    """A variable without effect causes a warning."""
     loaded = orch.load_stack(environment=prepare(shell, dotenv))
     assert warning in "\n".join(map(str, loaded.warnings))
 

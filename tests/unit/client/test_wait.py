@@ -244,18 +244,3 @@ def test_an_earlier_crash_is_not_reported() -> None:
     stack.reader = VerdictReader(EPOCH_MS)
     assert [stack.status(0), stack.status(1)] == [0, 0]
     assert stack.progress[0].crashes == 0
-
-
-def test_no_trial_is_stored_before_the_conversion() -> None:
-    """A manager of 0.1.0 would stop at it. The leader does not keep trying to write it either."""
-    stack, state = Stack("web"), State()
-    stack.end("web")
-    state.put(objects.Cluster(id="cluster", schema_version=1))
-    state.put(stack.services["web"])
-    transaction = Transaction(PendingState(state), EPOCH_MS)
-    record_verdict(transaction, stack.services["web"], stack.tasks["web"], 0, lambda _node_id: 0)
-    assert not transaction.staged
-    edited = transaction.edit(Service, "web")
-    start_trial(edited, EPOCH_MS)
-    transaction.update(edited)
-    assert not transaction.changes.changes[0].object.service.HasField("trial")

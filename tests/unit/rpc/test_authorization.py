@@ -233,7 +233,7 @@ def test_every_call_of_a_deployer_is_checked(tmp_path: Path) -> None:
 
 
 def test_a_deployer_without_a_team_is_denied(tmp_path: Path) -> None:
-    """Version 0.1.0 issued such certificates. No scope check would apply to them."""
+    """Such a certificate may be older than teams. No scope check would apply to them."""
 
     async def scenario(harness: AuthorizationHarness) -> None:
         for who, metadata in (

@@ -59,7 +59,7 @@ async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
         data_document(item)
         for item in items
         if not is_obsolete(item)
-        if filters.matches("id", item.id.startswith)
+        and filters.matches("id", item.id.startswith)
         and filters.matches("name", item.spec.annotations.name.startswith)
         and filters.equals("names", item.spec.annotations.name)
         and filters.has_labels(item.spec.annotations.labels)

@@ -174,6 +174,7 @@ class World(Cluster):
                 for count in (counts[0], counts[backend.version]):
                     count.requests += share
                     count.errors += share if process is None or process.program == "answers 500" else 0
+                    count.successes = count.requests - count.errors
             if not backends and service.idle_after_ms:
                 counts[0].in_flight = total
                 self.manager.registry.traffic.record_requests(node.node_id, [service.service_id])

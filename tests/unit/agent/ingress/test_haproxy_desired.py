@@ -82,7 +82,8 @@ def test_unsuitable_builds(output: str, problem: str) -> None:
 
 def test_each_task_may_be_reached_at_the_port_of_its_version() -> None:
     """A stable task that starts while a canary with another port waits must get requests too."""
-    web = ServiceEndpoints(previous_spec_version=1, previous_ports={"shop.test": 8080})
+    web = ServiceEndpoints()
+    web.targets[1].ports["shop.test"] = 8080
     route, on_network = web.routes.add(host="shop.test", port=9090), web.networks.add()
     for version in (1, 2):
         on_network.endpoints.add(task_id=f"v{version}", spec_version=version, node_id="here", takes_requests=True)

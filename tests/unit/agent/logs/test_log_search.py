@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch._tasks.logs import MatchFilter, check_search_text
+from orch._tasks.logs import check_search_text
 from orch_agent.logs import log_files, log_search, log_selection, log_times
 from orch_agent.logs.log_files import LogReader
 from orch_agent.logs.log_reader import stream_records
@@ -23,7 +23,7 @@ from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
 from orch_agent.logs.log_selection import Selection
 from orch_agent.logs.log_turns import Steps, in_turns
 from orch_proto import defaults
-from orch_proto.node_pb2 import LogLine, LogsOptions
+from orch_proto.node_pb2 import LogsOptions
 from orch_rpc.errors import InvalidArgument
 from orch_runtime.supervisor import log_writer
 from orch_runtime.supervisor.log_writer import LogFile
@@ -177,15 +177,6 @@ def test_endless_searches_block_nobody_and_end_with_their_callers(tmp_path: Path
         await stalled.aclose()
 
     asyncio.run(scenario())
-
-
-@pytest.mark.parametrize(("tail", "streams"), [(-1, ["stdout"]), (3, ["orch", "stdout"])])
-def test_the_client_filters_for_an_old_node(tail: int, streams: list[str]) -> None:
-    """It says once that a tail was taken before the search."""
-    lines = [LogLine(node_id="n", stream="stdout", line=text) for text in (b"miss\n", b"miss\n", b"hit\n")]
-    shown = list(MatchFilter(options(grep="hit", tail_lines=tail)).filter(lines))
-    assert [line.stream for line in shown] == streams
-    assert shown[-1].line == b"hit\n"
 
 
 @pytest.mark.parametrize("text", ["a\nb", "\udcff"])

@@ -86,7 +86,7 @@ def test_a_wider_request_does_not_evade_a_denial() -> None:
 def test_denials_come_from_options_and_the_environment(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A mistyped rule stops the daemon. An `--allow` from version 0.1.0 does not."""
+    """A mistyped rule stops the daemon. The obsolete option `--allow` does not."""
     monkeypatch.setenv("ORCHD_DENY", "privileged bind:/srv/keys/")
     options = read_options(["--deny", "bind://mnt", "--allow", "gpus"])
     assert list(options.deny) == ["privileged", "bind:/srv/keys", "bind:/mnt"]

@@ -4,14 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from orch_cli.dispatch import dispatch
-from orch_cli.errors import UsageError
 from orch_proto.control_pb2 import ListTeamsResponse, TeamChange, TeamSummary
 from orch_proto.objects_pb2 import Stack
 from orch_proto.specs_pb2 import PortRange, Team
@@ -90,35 +85,6 @@ def test_stacks_show_a_team_only_if_one_has_any(tmp_path: Path) -> None:
     fake.put(OBJECT_KIND_STACK, Stack(id="b", annotations=Annotations(name="shop-eu"), team="shop"))
     rows = [line.split() for line in run(tmp_path, fake, "stack", "ls").out.splitlines()]
     assert rows == [["NAME", "SERVICES", "TEAM"], ["proxy", "0"], ["shop-eu", "0", "shop"]]
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "stack grant shop gpus",
-        "stack revoke shop",
-        "cluster policy",
-        "domain grant shop.test shop",
-        "quota ls",
-        "network share proxy shop",
-        "network unshare proxy shop",
-        "cluster user add dave --role deploy --stack-prefix=shop",
-        "swarm update --strict-policy",
-        "cluster update --no-strict-policy",
-        *(
-            f"{command} --{flag} gpus"
-            for command in ("cluster update", "node update one")
-            for flag in ("allow", "deny", "policy-rm")
-        ),
-    ],
-)
-def test_what_was_removed_names_its_replacement(line: str) -> None:
-    """Each command in the advice exists, with its flags."""
-    with pytest.raises(UsageError, match="was removed") as caught:
-        dispatch(line.split())
-    assert "`orch" in caught.value.advice
-    for command in re.findall(r"`orch (.*?)`", caught.value.advice):
-        dispatch(shlex.split(command))
 
 
 def test_a_privileged_build_waits_for_the_grant(tmp_path: Path) -> None:

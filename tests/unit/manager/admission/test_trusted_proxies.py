@@ -9,9 +9,9 @@ import pytest
 from orch_manager.admission.proxies import admit_proxies
 from orch_manager.store.tables import State
 from orch_model.ingress.proxies import former_balancers, proxy_problems, proxy_protocol_sources
-from orch_proto.objects_pb2 import Cluster, Network, Node
+from orch_proto.objects_pb2 import Cluster, Network
 from orch_proto.specs_pb2 import IngressConfig, TrustedNetwork
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.errors import InvalidArgument
 
 
 def state_with(**fields: Any) -> State:
@@ -44,16 +44,6 @@ def test_unsuitable_networks_are_refused(fields: dict[str, Any]) -> None:
     config = IngressConfig(trusted_networks=[TrustedNetwork(name="tunnel", id="first")])
     with pytest.raises(InvalidArgument, match="cannot be trusted"):
         admit_proxies(state_with(**fields), config, "cannot update")
-
-
-def test_old_ingress_nodes_refuse_the_change() -> None:
-    """Such a node would fail every request from the balancer."""
-    state, node = state_with(), Node(id="old")
-    node.description.engine.version = "0.1.0"
-    state.put(node)
-    with pytest.raises(FailedPrecondition, match="too old"):
-        admit_proxies(state, IngressConfig(proxy_protocol=True), "cannot update")
-    admit_proxies(state, IngressConfig(proxy_protocol=True, constraints=["node.id != old"]), "cannot update")
 
 
 def test_a_balancer_that_stays_trusted_without_a_header_is_found() -> None:

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.state import task_states
-from orch_model import compatibility
 from orch_model.services.constraints import ConstraintSyntaxError, parse
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
@@ -55,19 +54,6 @@ def test_tasks_of_a_service_spread_evenly() -> None:
     """Three identical nodes get three of nine tasks each."""
     nodes = cluster(node("a"), node("b"), node("c"))
     assert where([pending(str(n)) for n in range(9)], nodes) == {"a": 3, "b": 3, "c": 3}
-
-
-def test_a_task_waits_for_an_agent_that_has_its_features(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A task that uses a feature of a later protocol version runs only on a node that reports that version."""
-    version = compatibility.AGENT_PROTOCOL_VERSION
-    monkeypatch.setattr(compatibility, "_FEATURES", ((version + 1, "teleporting", lambda task: task.id == "new"),))
-    old, upgraded = node("old"), node("upgraded")
-    for item, reported in ((old, version), (upgraded, version + 1)):
-        item.description.engine.version, item.description.engine.protocol_version = "any", reported
-    (waiting,) = place([pending("new")], cluster(old), NOW_MS).placements
-    assert "orch needs an upgrade for teleporting" in waiting.reason
-    assert where([pending("new")], cluster(old, upgraded)) == {"upgraded": 1}
-    assert where([pending("plain")], cluster(old)) == {"old": 1}
 
 
 @pytest.mark.parametrize(
@@ -180,7 +166,7 @@ def test_a_node_must_run_one_platform_of_the_image(offered: str, reason: str) ->
 
 
 def test_image_architecture_restricts_nodes() -> None:
-    """A built or loaded image of 0.1.0 runs only on its own architecture, under either alias."""
+    """A task whose spec has `image_architecture` runs only on that architecture, under either alias."""
     arm = node("a")
     arm.description.platform.architecture = "aarch64"
     task = pending("1")

@@ -8,14 +8,12 @@ from typing import Any
 
 import pytest
 
-from orch_manager.dispatcher.guards import add_guards
-from orch_model.compatibility import GUARDS_PROTOCOL_VERSION
+from orch_manager.dispatcher.guards import add_guards, open_part
 from orch_model.ingress.guards import assigned_guards
 from orch_model.ingress.listing import routes_digest
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
-from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
+from orch_proto.objects_pb2 import Cluster, Secret, Service
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, Route
-from support.followers import Follower
 from support.manager.edge_rig import HOST, Edge, task
 
 pytestmark = pytest.mark.guarantee("access rules fail closed")
@@ -24,12 +22,8 @@ pytestmark = pytest.mark.guarantee("access rules fail closed")
 class GuardedEdge(Edge):
     """It runs a task of the guarded service, and so hears of it even if it serves no routes."""
 
-    def __init__(self, protocol_version: int = GUARDS_PROTOCOL_VERSION) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        node = self.edit(Node, "edge")
-        node.description.engine.protocol_version = protocol_version
-        self.put(node)
-        Follower.__init__(self, "edge", self.state)  # an upgraded node has a new session
         self.put(task("local", "old", node_id="edge"))
         self.put(Secret(id="users", spec={"data": b"ann:one\n"}))
 
@@ -68,16 +62,13 @@ def test_only_ingress_nodes_get_digests() -> None:
     assert (len(edge.header().routes), len(edge.header().guards)) == (1, 0)
 
 
-def test_an_old_node_gets_no_route_that_could_serve_a_guarded_host() -> None:
+def test_a_node_without_guards_gets_no_route_that_could_serve_a_guarded_host() -> None:
     """That includes the wildcard of another service."""
-    edge = GuardedEdge(GUARDS_PROTOCOL_VERSION - 1)
+    edge = GuardedEdge()
     routes = [Route(host=host, port=80) for host in ("*.example.com", "open.example.com")]
-    edge.put(Service(id="rest", stack_id="shop", spec={"endpoint": {"routes": routes}}))
     for secret_id, expected in (("", routes), ("users", routes[1:]), ("", routes)):
         edge.guard(secret_id)
-        assert list(edge.header("rest").routes) == expected
-        assert bool(edge.header().routes) != bool(secret_id)
-        assert not edge.header().guards
+        assert list(open_part(edge.state, ServiceEndpoints(routes=routes)).routes) == expected
 
 
 def test_a_covered_host_reaches_each_revision_as_its_wildcard_does() -> None:
@@ -93,7 +84,7 @@ def test_a_covered_host_reaches_each_revision_as_its_wildcard_does() -> None:
 
 
 def test_a_wait_notices_every_option() -> None:
-    """The digest of 0.1.0 ignores them, and never passes for a new one."""
+    """Each option of a route or its guard changes the digest that nodes confirm."""
     options: list[dict[str, Any]] = [{}, {"sticky": True}, {"protocol": ROUTE_PROTOCOL_H2C}, {"hsts_s": 0}]
     guards = ({"allow": ["::/0"]}, {"passwords_id": "a"}, {"passwords_id": "b"}, {"login": "a"}, {"public": ["/a"]})
     routes = [Route(host=HOST, **each) for each in options] + [Route(host=HOST, guard=each) for each in guards]
@@ -102,5 +93,5 @@ def test_a_wait_notices_every_option() -> None:
         service = Service(spec={"endpoint": {"routes": [route]}})
         if route.HasField("guard"):
             service.guards[HOST].guard.CopyFrom(route.guard)
-        digests |= {routes_digest([route], len, known) for known in ([assigned_guards(service)], None)}
-    assert len(digests) == len(routes) + 1
+        digests.add(routes_digest([route], len, [assigned_guards(service)]))
+    assert len(digests) == len(routes)

@@ -31,6 +31,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.version import VERSION
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.storage import bootstrap_cluster
+from orch_rpc.errors import FailedPrecondition
 from orch_support.cancellation import TaskGroup
 from support.polling import until
 
@@ -171,6 +172,22 @@ def test_a_node_that_may_be_down_loses_its_session(tmp_path: Path, monkeypatch: 
         assert is_down(registry, "a")
         assert registry.sessions["a"].end_reason == SessionEnd(reason="no heartbeat", reconnect=True)
         assert registry.liveness.expects("a")
+
+    run_as_leader(tmp_path, scenario)
+
+
+def test_a_node_of_an_unsupported_release_is_refused(tmp_path: Path) -> None:
+    """It gets no assignments, because it would serve routes without their access rules. After an upgrade, it joins."""
+
+    async def scenario(registry: SessionRegistry) -> None:
+        await registry.store.update(lambda transaction: transaction.create(Node(id="old")), reason="test")
+        before = registry.store.get(Node, "old")
+        with pytest.raises(FailedPrecondition, match=r"runs orch 0\.1\.0.*install orch 0\.2\.0"):
+            await registry.register("old", NodeDescription(engine={"version": "0.1.0", "protocol_version": 2}), "", 0)
+        assert "old" not in registry.sessions
+        assert registry.store.get(Node, "old") == before
+        await registry.register("old", NodeDescription(engine={"version": "0.2.0", "protocol_version": 5}), "", 0)
+        assert "old" in registry.sessions
 
     run_as_leader(tmp_path, scenario)
 

@@ -213,12 +213,9 @@ def test_an_escalation_reaches_a_destination_for_critical_problems(cause: tuple[
     assert (time.types("all"), time.types("pager")) == (["warning", "failure", "success"], ["failure", "success"])
 
 
-def test_a_recovery_goes_to_those_who_got_the_alarm_even_across_an_upgrade() -> None:
+def test_a_recovery_goes_to_those_who_got_the_alarm() -> None:
     time = Timeline(Destination(id="old"))
-    time.cluster.schema_version = 1
     time.lasts(100, NODE)
-    assert [(list(each.destination_ids), each.summary) for each in time.record.open] == [([], "")]
-    time.cluster.schema_version = SCHEMA_VERSION
     for name in ("new", "late"):
         time.lasts(100, NODE)
         time.destinations.append(Destination(id=name))

@@ -6,18 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from orch_model.compatibility import GUARDS_PROTOCOL_VERSION
 from orch_model.ingress.guards import owner_key
-from orch_model.status.problems import Severity, find_problems
+from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Service
-from support.status.snapshots import HOST, only, routed
+from support.status.snapshots import HOST, routed
 
 
 def guarded(login: str, owner: str = "") -> Snapshot:
     snapshot = routed()
-    for node in snapshot.nodes.values():
-        node.description.engine.protocol_version = GUARDS_PROTOCOL_VERSION
     service = snapshot.services["s"]
     service.guards[HOST].guard.login = login
     service.guards[HOST].login_owner = owner or owner_key(service)
@@ -52,11 +49,3 @@ def test_a_working_login_and_a_hidden_one_are_well() -> None:
     snapshot = guarded("auth.test/verify", "/stack auth")
     snapshot.info.team = snapshot.services["s"].team = "shop"
     assert not find_problems(snapshot)
-
-
-def test_old_nodes_are_named() -> None:
-    """It is critical if no other node serves the host."""
-    snapshot = guarded("")
-    for node in snapshot.nodes.values():
-        node.description.engine.protocol_version -= 1
-    assert (only(snapshot).key, only(snapshot).severity) == ("service/web/guards", Severity.CRITICAL)

@@ -412,9 +412,9 @@ def test_a_single_crash_ends_after_30_seconds() -> None:
     assert not find_problems(replace(snapshot, now_unix_ms=NOW + 30_000))
 
 
-@pytest.mark.parametrize(("code", "remark"), [(129, " (signal 1)"), (192, " (signal 64)"), (193, ""), (255, "")])
-def test_only_signals_that_exist_are_named(code: int, remark: str) -> None:
-    """A node of 0.1.0 reports every code above 128 as a signal."""
+@pytest.mark.parametrize(("code", "remark"), [(129, " (signal 1)"), (192, " (signal 64)")])
+def test_the_signal_is_named(code: int, remark: str) -> None:
+    """A task that was killed shows the signal beside its exit code."""
     snapshot = restarting(types.FAILURE_REASON_SIGNAL, types.TASK_STATE_FAILED)
     snapshot.tasks["t2"].status.container.exit_code = code
     assert f"exit code {code}{remark};" in only(snapshot).cause
