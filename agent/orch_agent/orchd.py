@@ -13,7 +13,6 @@ import os
 import resource
 import signal
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +24,7 @@ from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import create_trust, initial_objects
-from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode
+from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
@@ -61,10 +60,13 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 from orch_support.memory import collect_old, share_heap
 from orch_support.state_files import remove_file, write_file
-from orch_support.waiting import wait_for_event
+from orch_support.waiting import run_unless, wait_for_event
 
 log = loggers.get("orchd")
 GARBAGE_THRESHOLD = 20_000  # Measured in allocations. Messages are numerous and short-lived, and rarely form cycles.
+#: How long orchd waits for its manager before it tells systemd that it is ready anyway.
+_READY_WAIT_S = 20.0
+_REPEAT = "To try again, repeat the command"
 
 
 class Orchd:
@@ -87,6 +89,7 @@ class Orchd:
         self._stopping = asyncio.Event()
         self.remove_everything = False
         self._is_powering_down = False
+        #: Never held during a wait for the manager, which has no time limit and must not block `leave_cluster`.
         self._membership_change = asyncio.Lock()
 
     @property
@@ -121,10 +124,11 @@ class Orchd:
                 membership = self._load_membership()
                 if membership is not None:
                     # Resume the bootstrap if the previous daemon died while creating the cluster.
-                    await self._start_member(
+                    member = await self._start_member(
                         membership, ManagerStartup(bootstrap=self._bootstrap if self._bootstrap.exists() else None)
                     )
-                await self._wait_for_manager()
+                    # Do not wait for a quorum, because the other managers may be started after this one.
+                    await run_unless(member.wait_while_manager_starts(), wait_for_event(self._stopping, _READY_WAIT_S))
                 systemd_notify.notify("READY=1")
                 await self._follow_address_until_stopped()
                 if self._member is not None:
@@ -141,9 +145,9 @@ class Orchd:
         """Creates a cluster with this node as its only manager.
 
         Raises:
-            FailedPrecondition: the node is already in a cluster, or etcd cannot be used.
+            FailedPrecondition: the node is already in a cluster, etcd cannot be used, or the manager exited.
             InvalidArgument: an address is not usable.
-            Unavailable: the manager did not start in time.
+            Unavailable: the agent cannot connect to the manager.
         """
         async with self._membership_change:
             self._require_no_cluster("cannot create a cluster")
@@ -160,13 +164,12 @@ class Orchd:
             self._identities.save(trust.identity)
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup(bootstrap=self._bootstrap))
-            await member.wait_connected("the cluster was created, but its manager did not start")
-            remove_file(self._bootstrap)
-            return daemon.InitClusterResponse(
-                node_id=membership.node_id,
-                cluster_id=membership.cluster_id,
-                worker_join_command=self._join_command(trust.worker_token, membership),
-            )
+        await member.wait_connected("the cluster was created, but its manager is not ready")
+        return daemon.InitClusterResponse(
+            node_id=membership.node_id,
+            cluster_id=membership.cluster_id,
+            worker_join_command=self._join_command(trust.worker_token, membership),
+        )
 
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
         """Joins a cluster in the role that the token grants.
@@ -174,7 +177,7 @@ class Orchd:
         A node that rejoins its own cluster (see `ClusterNode.identity_for_rejoining`) keeps its ID, tasks and volumes.
 
         Raises:
-            FailedPrecondition: the node is in another cluster.
+            FailedPrecondition: the node is in another cluster, or its manager exited or cannot use etcd.
             InvalidArgument: an address or the token is not valid.
             Unauthenticated, PermissionDenied: the cluster rejects the token.
             Unavailable: no manager responded.
@@ -227,15 +230,13 @@ class Orchd:
             self._identities.save(identity)
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup())
-            await member.wait_connected("the node has joined, but cannot connect to the cluster's leader")
-            if member.is_manager:
-                await member.wait_for_manager("the node has joined, but its manager has not started")
-                if problem := member.manager_problem:
-                    reason, advice = problem
-                    what = "the node has joined, but its manager cannot use etcd yet"
-                    raise FailedPrecondition(what, reason, f"{advice}. The manager then continues by itself")
-            role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
-            return daemon.JoinClusterResponse(node_id=identity.name, role=role)
+        await member.wait_connected("the node has joined, but is not ready")
+        if problem := member.manager_problem:
+            reason, advice = problem
+            what = "the node has joined, but its manager cannot use etcd yet"
+            raise FailedPrecondition(what, reason, f"{advice}. The manager then continues by itself")
+        role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
+        return daemon.JoinClusterResponse(node_id=identity.name, role=role)
 
     async def leave_cluster(self, *, force: bool) -> list[str]:
         """Stops this node's tasks and deletes its membership. Returns notes for the user.
@@ -243,6 +244,8 @@ class Orchd:
         Raises:
             FailedPrecondition: the node is not in a cluster, or is a manager that the cluster depends on.
         """
+        if self.damage is None:
+            self._require_member("cannot leave")  # Do not queue behind a restore that is still preparing the state.
         async with self._membership_change:
             if self.damage is not None and force:
                 notes = self._state.archive_manager_state()
@@ -280,17 +283,17 @@ class Orchd:
             FailedPrecondition: the manager is not locked.
             InvalidArgument: the key is wrong.
         """
-        await self._wait_for_manager()  # one that has just started does not know yet that it is locked
         member = self._require_member("cannot unlock")
+        await member.wait_while_manager_starts()  # A manager that has just started does not know yet that it is locked.
         manager = member.manager
         if manager is None or not manager.locked:
             raise FailedPrecondition(
                 "cannot unlock", "this node's manager is not locked", "check its state with orch node info"
             )
-        await manager.unlock(key)
+        manager.unlock(key)
         try:
-            await member.wait_for_manager("cannot unlock")
-        except Unavailable as error:
+            await member.wait_for_manager("cannot unlock", _REPEAT)
+        except FailedPrecondition as error:
             if manager.locked:
                 reason = "the key does not unlock this manager's state"
                 advice = "on a manager that is unlocked, `orch --stale cluster lock --show` prints the key"
@@ -318,9 +321,9 @@ class Orchd:
                 )
             membership = member.membership
             member.managers_changed((membership.advertise_address,))
-            await member.manager.force_new_cluster()
-            await member.wait_for_manager("recovery has not completed yet")
-            return daemon.RecoverClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id)
+            member.manager.force_new_cluster()
+        await member.wait_for_manager("recovery has not completed yet", _REPEAT)
+        return daemon.RecoverClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id)
 
     async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: StateBackup) -> NodeMembership:
         """Restores a cluster from a backup, with this node as its only manager.
@@ -340,8 +343,8 @@ class Orchd:
             membership = await restore_state(request, backup, self._options.state_dir, self._options.run_dir, addresses)
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup())
-            await member.wait_connected("the backup was restored, but the manager did not start")
-            return membership
+        await member.wait_connected("the backup was restored, but the manager is not ready")
+        return membership
 
     def shut_down(self, *, remove_everything: bool) -> None:
         """Asks the daemon to exit."""
@@ -360,14 +363,6 @@ class Orchd:
         else:
             await member.agent.announce_exit()
             await member.stop()
-
-    async def _wait_for_manager(self) -> None:
-        """Waits for this node's manager, but not for a quorum: the other managers may be started after this one."""
-        deadline = time.monotonic() + READY_WAIT_S
-        while not self._stopping.is_set() and time.monotonic() < deadline:
-            if self._member is None or not self._member.is_manager_starting:
-                return
-            await asyncio.sleep(READY_POLL_S)
 
     def _load_membership(self) -> NodeMembership | None:
         try:

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Coroutine, Iterable
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final
 
-from orch import Client, Datastore, FailedPrecondition, OrchError, Unavailable, connect, connect_daemon
+from orch import (
+    Client,
+    Daemon,
+    Datastore,
+    FailedPrecondition,
+    Notice,
+    OrchError,
+    OutcomeUnknown,
+    Unavailable,
+    connect,
+    connect_daemon,
+)
 from orch_model.cluster_settings import ACME_OFF
-from orch_playground import daemon, disk, etcd
+from orch_playground import daemon, disk, etcd, power
 from orch_playground.layout import NodeLayout
-from orch_playground.processes import ProcessId
 from orch_playground.record import PlaygroundRecord, name_option
 from orch_proto import (
     objects_pb2,
@@ -19,16 +30,15 @@ from orch_proto import (
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 from orch_support.cancellation import TaskGroup
 
-_READY_TIMEOUT_S: Final = 40.0
 _CALL_TIMEOUT_S: Final = 2.0
-_POLL_S: Final = 0.02
+_JOIN_ATTEMPTS: Final = 3
 
 
 async def wait_for_daemons(playground: PlaygroundRecord, nodes: Iterable[NodeLayout]) -> None:
     """Waits until the daemons of ``nodes`` respond.
 
     Raises:
-        FailedPrecondition: A daemon exited or timed out.
+        FailedPrecondition: A daemon exited.
     """
     daemons = playground.daemons
     await _run_concurrently(daemon.wait_until_responsive(node, daemons[node.hostname]) for node in nodes)
@@ -48,59 +58,87 @@ async def wait_for_etcd(playground: PlaygroundRecord) -> None:
     """Waits until every member of a new etcd has a leader.
 
     Raises:
-        FailedPrecondition: A member exited or timed out.
+        FailedPrecondition: A member exited.
     """
     layout = playground.layout
-    await wait_for_daemons(playground, layout.etcd_members)
-    deadline = time.monotonic() + _READY_TIMEOUT_S
-    for member in layout.etcd_members:
-        while (state := await asyncio.to_thread(etcd.state, layout, member)) not in {etcd.LEADER, etcd.FOLLOWER}:
-            if time.monotonic() > deadline:
-                raise daemon.start_error(member, f"timed out after {_READY_TIMEOUT_S:g} s: {state}")
-            await asyncio.sleep(_POLL_S)
-        disk.sync(member)  # etcd does not sync the certificate that it generates for its peers
+
+    async def find_obstacle(member: NodeLayout) -> str:
+        state = await asyncio.to_thread(etcd.state, layout, member)
+        return "" if state in {etcd.LEADER, etcd.FOLLOWER} else state
+
+    async with daemon.while_alive(_daemons(playground, layout.etcd_members)):
+        await wait_for_daemons(playground, layout.etcd_members)
+        for member in layout.etcd_members:
+            await daemon.wait_for(member.hostname, partial(find_obstacle, member))
+            disk.sync(member)  # etcd does not sync the certificate that it generates for its peers
 
 
 async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
     """Initialises a cluster on the first node, joins the others concurrently, and waits until all are ready.
 
     Raises:
-        OrchError: A daemon exited or rejected a request, or the nodes were not ready in time.
+        OrchError: A daemon or a manager exited, or a request was rejected.
     """
-    daemons = playground.daemons
     first, *others = playground.layout.nodes
-    await daemon.wait_until_responsive(first, daemons[first.hostname])
-    async with connect_daemon(str(first.manager_socket)) as node:
-        spec = etcd.datastore_spec(playground.layout)
-        datastore = Datastore(spec.endpoints, spec.ca_file, spec.cert_file, spec.key_file) if on_etcd else None
-        settings = ClusterSpec(ingress=IngressConfig(acme_directory=ACME_OFF))
-        await node.init(settings, advertise_address=str(first.address), datastore=datastore)
-    async with connect(str(first.manager_socket)) as client:
-        tokens = await client.cluster.join_tokens()
-        await _run_concurrently(
-            _join(node, daemons[node.hostname], first, tokens.manager if playground.is_manager(node) else tokens.worker)
-            for node in others
-        )
-        await _wait_until_ready(playground, first, client)
+    processes = _daemons(playground, playground.layout.hosts)
+
+    async def join(node: NodeLayout) -> None:
+        await _join(playground, node, first)
+        if playground.is_manager(node):
+            processes.update(_manager_of(node))
+
+    async with daemon.while_alive(processes):
+        await wait_for_daemons(playground, [first])
+        async with _connect_daemon(first) as node:
+            spec = etcd.datastore_spec(playground.layout)
+            datastore = Datastore(spec.endpoints, spec.ca_file, spec.cert_file, spec.key_file) if on_etcd else None
+            settings = ClusterSpec(ingress=IngressConfig(acme_directory=ACME_OFF))
+            await node.init(settings, advertise_address=str(first.address), datastore=datastore)
+        processes.update(_manager_of(first))
+        await _run_concurrently(map(join, others))
+        async with connect(str(first.manager_socket)) as client:
+            await daemon.wait_for("the cluster", partial(_missing_members, playground, client))
 
 
 async def add_worker(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLayout) -> None:
     """Joins a node through a manager, and waits until it is ready. Other nodes may be down. Raises as `bootstrap`."""
-    async with connect(str(manager.manager_socket)) as client:
-        tokens = await client.cluster.join_tokens()
-        await _join(node, playground.daemons[node.hostname], manager, tokens.worker)
-        deadline = time.monotonic() + _READY_TIMEOUT_S
-        while not await _is_ready(node, client):
-            if time.monotonic() > deadline:
-                raise daemon.start_error(node, f"it was not ready within {_READY_TIMEOUT_S:g} s")
-            await asyncio.sleep(_POLL_S)
+
+    async def find_obstacle() -> str:
+        for each in await list_nodes(manager):
+            if each.description.hostname == node.hostname and each.status.state == objects_pb2.NODE_STATE_READY:
+                return ""
+        return "it has joined, but is not ready yet"
+
+    async with daemon.while_alive(_daemons(playground, [node]) | _manager_of(manager)):
+        await _join(playground, node, manager)
+        await daemon.wait_for(node.hostname, find_obstacle)
 
 
-async def _is_ready(node: NodeLayout, client: Client) -> bool:
-    return any(
-        each.description.hostname == node.hostname and each.status.state == objects_pb2.NODE_STATE_READY
-        for each in await client.nodes.list()
-    )
+def _daemons(playground: PlaygroundRecord, nodes: Iterable[NodeLayout]) -> daemon.Processes:
+    daemons = playground.daemons
+    return {(node, "daemon"): daemons[node.hostname] for node in nodes}
+
+
+def _manager_of(node: NodeLayout) -> daemon.Processes:
+    running = power.processes_of_part(node, "manager")
+    if not running:
+        raise daemon.start_error(node, "its manager exited")
+    return {(node, "manager"): running[0]}
+
+
+@asynccontextmanager
+async def _connect_daemon(node: NodeLayout) -> AsyncIterator[Daemon]:
+    """Connects to a starting node's daemon, and adds the node's name to its notices and failures."""
+
+    def report(notice: Notice) -> None:
+        daemon.report(f"{node.hostname}: {notice.what}")
+
+    try:
+        async with connect_daemon(str(node.manager_socket), on_notice=report) as connected:
+            yield connected
+    except FailedPrecondition as error:
+        # The daemon's advice does not apply, because a playground that fails to start is removed.
+        raise daemon.start_error(node, error.why or error.what) from error
 
 
 def no_manager_error(name: str, further_advice: str = "") -> FailedPrecondition:
@@ -109,10 +147,32 @@ def no_manager_error(name: str, further_advice: str = "") -> FailedPrecondition:
     return FailedPrecondition(f"cannot find a manager in playground {name}", "no manager responds", advice)
 
 
-async def _join(node: NodeLayout, identity: ProcessId, first: NodeLayout, token: str) -> None:
-    await daemon.wait_until_responsive(node, identity)
-    async with connect_daemon(str(node.manager_socket)) as joining:
-        await joining.join(str(first.address), token, advertise_address=str(node.address))
+async def _join(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLayout) -> None:
+    """Joins a node through a manager.
+
+    The node cannot tell a slow manager on another node from a dead one, so it may give up. The attempt is then repeated
+    once the manager responds again.
+    """
+    token = ""
+
+    async def fetch_token() -> str:
+        nonlocal token
+        async with connect(str(manager.manager_socket)) as client:
+            tokens = await client.cluster.join_tokens()
+        token = tokens.manager if playground.is_manager(node) else tokens.worker
+        return ""
+
+    for attempt in range(1, _JOIN_ATTEMPTS + 1):
+        await wait_for_daemons(playground, [node])
+        await daemon.wait_for(f"the manager on {manager.hostname}", fetch_token)
+        try:
+            async with _connect_daemon(node) as joining:
+                if not (await joining.info()).cluster_id:
+                    await joining.join(str(manager.address), token, advertise_address=str(node.address))
+                return
+        except (Unavailable, OutcomeUnknown):
+            if attempt == _JOIN_ATTEMPTS:
+                raise
 
 
 async def list_nodes(node: NodeLayout) -> list[objects_pb2.Node]:
@@ -128,22 +188,14 @@ async def list_nodes(node: NodeLayout) -> list[objects_pb2.Node]:
         raise Unavailable(f"cannot query the manager on {node.hostname}", "it does not respond") from error
 
 
-async def _wait_until_ready(playground: PlaygroundRecord, manager: NodeLayout, client: Client) -> None:
-    deadline = time.monotonic() + _READY_TIMEOUT_S
-    why = "no node has registered"
-    while time.monotonic() < deadline:
-        try:
-            state = await client.cluster.info(timeout_s=_CALL_TIMEOUT_S)
-        except OrchError as error:
-            why = str(error)
-        else:
-            ready = state.nodes_by_state["ready"] + state.nodes_by_state["unhealthy"]
-            managers = sum(member.reachable and not member.learner for member in state.members)
-            if ready >= playground.layout.node_count and managers >= playground.managers:
-                return
-            why = f"{ready}/{playground.layout.node_count} nodes ready, {managers}/{playground.managers} managers"
-        await asyncio.sleep(_POLL_S)
-    raise daemon.start_error(manager, f"timed out after {_READY_TIMEOUT_S:g} s: {why}")
+async def _missing_members(playground: PlaygroundRecord, client: Client) -> str:
+    """Says how many nodes and managers are ready, or returns an empty string if all are."""
+    state = await client.cluster.info()
+    ready = state.nodes_by_state["ready"] + state.nodes_by_state["unhealthy"]
+    managers = sum(member.reachable and not member.learner for member in state.members)
+    if ready >= playground.layout.node_count and managers >= playground.managers:
+        return ""
+    return f"{ready}/{playground.layout.node_count} nodes ready, {managers}/{playground.managers} managers"
 
 
 async def find_responsive_manager(playground: PlaygroundRecord) -> tuple[NodeLayout, list[objects_pb2.Node]] | None:

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import os
 import subprocess
-import time
+import sys
 from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
@@ -18,12 +19,16 @@ from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
 from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2
+from orch_support.cancellation import first_error_group
+from orch_support.waiting import waiting_for
 
 _POOL_HEADROOM_BYTES: Final = 512 << 20
-_START_TIMEOUT_S: Final = 30.0
 _CALL_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.02
 _SHOWN_LOG_LINES: Final = 15
+
+#: Processes by their node and their name in messages, such as "manager".
+Processes = dict[tuple[NodeLayout, str], ProcessId]
 
 # Set the hostname in the UTS namespace, so that every process on the node sees it.
 _NAMED_START: Final = 'hostname "$0" && exec "$@"'
@@ -88,23 +93,65 @@ def start_error(node: NodeLayout, why: str) -> FailedPrecondition:
     return FailedPrecondition(f"cannot start {node.hostname}", why, "see the log lines above")
 
 
+def report(text: str) -> None:
+    """Prints a line of progress to standard error."""
+    print(f"playground: {text}", file=sys.stderr)
+
+
+@contextlib.asynccontextmanager
+async def while_alive(processes: Processes) -> AsyncIterator[None]:
+    """Interrupts the block as soon as one of the processes exits. The block may add processes.
+
+    Raises:
+        FailedPrecondition: A process exited.
+    """
+
+    async def watch() -> None:
+        while True:
+            for (node, part), identity in processes.items():
+                if not identity.is_alive():
+                    raise start_error(node, f"its {part} exited")
+            await asyncio.sleep(_POLL_S)
+
+    async with first_error_group() as group:
+        watching = group.create_task(watch())
+        yield
+        watching.cancel()
+
+
+async def wait_for(subject: str, find_obstacle: Callable[[], Awaitable[str]]) -> None:
+    """Polls until `find_obstacle` returns an empty string, and tells the user at intervals what it has returned.
+
+    There is no time limit, because a busy machine can exceed any limit. Call this inside `while_alive`.
+    """
+    obstacle = "no response"
+    with waiting_for(subject, lambda text: report(f"{text}: {obstacle}")):
+        while True:
+            try:
+                obstacle = await find_obstacle()
+            except (Unavailable, OutcomeUnknown) as error:
+                obstacle = error.why or error.what
+            if not obstacle:
+                return
+            await asyncio.sleep(_POLL_S)
+
+
 async def wait_until_responsive(node: NodeLayout, identity: ProcessId) -> None:
     """Waits until the daemon responds on its socket, or a member of etcd listens.
 
     Raises:
-        FailedPrecondition: The daemon exited or timed out.
+        FailedPrecondition: The daemon exited.
     """
-    deadline = time.monotonic() + _START_TIMEOUT_S
-    while True:
-        if not identity.is_alive():
-            raise start_error(node, "its daemon exited")
-        if node.is_etcd and await asyncio.to_thread(etcd.is_listening, node):
-            return
-        if node.daemon_socket.exists() and await info(node) is not None:
-            return
-        if time.monotonic() > deadline:
-            raise start_error(node, f"its daemon did not respond within {_START_TIMEOUT_S:g} s")
-        await asyncio.sleep(_POLL_S)
+
+    async def find_obstacle() -> str:
+        if node.is_etcd:
+            responds = await asyncio.to_thread(etcd.is_listening, node)
+        else:
+            responds = node.daemon_socket.exists() and await info(node) is not None
+        return "" if responds else "its daemon is running, but does not respond yet"
+
+    async with while_alive({(node, "daemon"): identity}):
+        await wait_for(node.hostname, find_obstacle)
 
 
 async def info(node: NodeLayout) -> daemon_pb2.NodeInfoResponse | None:

@@ -7,12 +7,12 @@ import os
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from typing import BinaryIO, Final
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, check_socket, closing_call
 from orch._connection.contexts import Context
-from orch._connection.notices import log_notice
+from orch._connection.notices import Notice, NoticeHandler, log_notice
 from orch._connection.ssh import ssh_channel
 from orch._connection.targets import daemon_socket, find_target
 from orch._datastore import Datastore, FilePath, absolute_path
@@ -22,10 +22,11 @@ from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ClusterSpec, NodeAvailability
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
+from orch_support.waiting import waiting_for
 
 _POLL_S: Final = 0.05
-#: Longer than the daemon waits for a manager to start, or for a demotion and its tasks to stop.
-_MEMBERSHIP_TIMEOUT_S: Final = 180.0
+#: Longer than the daemon waits for a demotion and for the node's tasks to stop.
+_LEAVE_TIMEOUT_S: Final = 180.0
 _CHUNK_BYTES: Final = 1024 * 1024
 
 
@@ -33,6 +34,10 @@ class Daemon:
     """The daemon ``orchd`` on this machine, which answers whether or not the node is in a cluster.
 
     Get one from `connect_daemon`.
+
+    `init`, `join`, `unlock`, `recover`, `restore` and `restore_from` wait for a slow manager for as long as its process
+    is alive, and send notices meanwhile. They raise `FailedPrecondition` if the manager exits, and `Unavailable` if it
+    keeps reporting a problem. To limit the wait, use `asyncio.timeout`. The manager then continues to start.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -81,8 +86,8 @@ class Daemon:
             datastore=datastore.to_spec() if datastore else None,
             overwrite_datastore=datastore is not None and datastore.overwrite,
         )
-        with rpc_errors("create a cluster"):
-            return await self._connection.daemon.InitCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+        with rpc_errors("create a cluster"), self._waiting_for("the manager to start"):
+            return await self._connection.daemon.InitCluster(request, timeout=None)
 
     async def join(
         self,
@@ -116,8 +121,8 @@ class Daemon:
             datastore_cert_file=absolute_path(datastore_cert_file),
             datastore_key_file=absolute_path(datastore_key_file),
         )
-        with rpc_errors("join the cluster"):
-            return await self._connection.daemon.JoinCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+        with rpc_errors("join the cluster"), self._waiting_for("the node to join"):
+            return await self._connection.daemon.JoinCluster(request, timeout=None)
 
     async def leave(self, *, force: bool = False) -> tuple[str, ...]:
         """Leaves the cluster, which stops this node's containers and deletes its service logs. Returns notes.
@@ -127,13 +132,13 @@ class Daemon:
         """
         request = daemon.LeaveClusterRequest(force=force)
         with rpc_errors("leave the cluster"):
-            return tuple((await self._connection.daemon.LeaveCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)).notes)
+            return tuple((await self._connection.daemon.LeaveCluster(request, timeout=_LEAVE_TIMEOUT_S)).notes)
 
     async def unlock(self, key: str) -> None:
         """Starts a locked manager with the key from `ClusterHandle.unlock_key`."""
         request = daemon.UnlockClusterRequest(unlock_key=key)
-        with rpc_errors("unlock the cluster"):
-            await self._connection.daemon.UnlockCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+        with rpc_errors("unlock the cluster"), self._waiting_for("the manager to start"):
+            await self._connection.daemon.UnlockCluster(request, timeout=None)
 
     async def recover(self) -> daemon.RecoverClusterResponse:
         """Makes this manager the only one, after a permanent loss of quorum.
@@ -141,8 +146,8 @@ class Daemon:
         If the other managers still have a quorum, this splits the cluster in two. It is refused on etcd.
         """
         request = daemon.RecoverClusterRequest()
-        with rpc_errors("recover the cluster"):
-            return await self._connection.daemon.RecoverCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+        with rpc_errors("recover the cluster"), self._waiting_for("the manager to start"):
+            return await self._connection.daemon.RecoverCluster(request, timeout=None)
 
     async def restore(
         self,
@@ -167,8 +172,8 @@ class Daemon:
             while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
                 yield daemon.RestoreClusterRequest(data=data)
 
-        with rpc_errors("restore the cluster"):
-            return await self._connection.daemon.RestoreCluster(requests(), timeout=_MEMBERSHIP_TIMEOUT_S)
+        with rpc_errors("restore the cluster"), self._waiting_for("the restore"):
+            return await self._connection.daemon.RestoreCluster(requests(), timeout=None)
 
     async def restore_from(
         self,
@@ -200,7 +205,11 @@ class Daemon:
         )
         with rpc_errors("restore the cluster"):
             async with closing_call(self._connection.daemon.RestoreFromTarget(request)) as reports:
-                async for report in reports:
+                while True:
+                    with self._waiting_for("the restore"):
+                        report = await anext(reports, None)
+                    if report is None:
+                        return
                     yield report
 
     async def container_events(self, *, since_unix_ns: int = 0, follow: bool = False) -> AsyncGenerator[ObjectEvent]:
@@ -210,6 +219,9 @@ class Daemon:
             async with closing_call(self._connection.daemon.ContainerEvents(request)) as events:
                 async for event in events:
                     yield event
+
+    def _waiting_for(self, subject: str) -> AbstractContextManager[None]:
+        return waiting_for(subject, lambda text: self._connection.on_notice(Notice(text)))
 
 
 def _restore_options(
@@ -225,12 +237,15 @@ def _restore_options(
 
 
 @asynccontextmanager
-async def connect_daemon(host: str = "", *, wait_s: float = 0.0) -> AsyncIterator[Daemon]:
+async def connect_daemon(
+    host: str = "", *, wait_s: float = 0.0, on_notice: NoticeHandler = log_notice
+) -> AsyncIterator[Daemon]:
     """Connects to the daemon on this machine or at an ssh address, for example to create or join a cluster.
 
     Args:
         host: as in `connect`. The daemon's socket is next to the manager's.
         wait_s: how many seconds to wait for the socket of a daemon that is still starting.
+        on_notice: as in `connect`.
 
     Raises:
         InvalidArgument: `host` is a remote manager that is not reached through ssh.
@@ -239,8 +254,8 @@ async def connect_daemon(host: str = "", *, wait_s: float = 0.0) -> AsyncIterato
     """
     target = find_target(host)
     if isinstance(target, Context) and target.ssh_url:
-        async with ssh_channel(target.ssh_url, log_notice, daemon=True) as (channel, _):
-            yield Daemon(Connection(channel))
+        async with ssh_channel(target.ssh_url, on_notice, daemon=True) as (channel, _):
+            yield Daemon(Connection(channel, on_notice=on_notice))
         return
     deadline_s = time.monotonic() + wait_s
     path = daemon_socket(host)
@@ -253,4 +268,4 @@ async def connect_daemon(host: str = "", *, wait_s: float = 0.0) -> AsyncIterato
         advice = "start a rootless daemon with `orchd &`, or the system daemon with: sudo systemctl start orchd"
     check_socket(path, "the node's daemon", advice)
     async with unix_channel(path) as channel:
-        yield Daemon(Connection(channel))
+        yield Daemon(Connection(channel, on_notice=on_notice))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+_FIRST_REMINDER_S = 10
+_REMINDER_PERIOD_S = 30
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
@@ -44,6 +46,28 @@ async def exits_within(process: asyncio.subprocess.Process, timeout_s: float) ->
     `CancelledError` and so skips the remaining steps.
     """
     return await run_unless(process.wait(), asyncio.sleep(timeout_s)) is not None
+
+
+@contextmanager
+def waiting_for(subject: str, say: Callable[[str], object]) -> Iterator[None]:
+    """Calls `say` with "still waiting for SUBJECT" at intervals while the block runs.
+
+    Use it around a wait that has no time limit, so that the user can decide when to give up.
+    """
+    loop = asyncio.get_running_loop()
+    started_s = loop.time()
+    timer: asyncio.TimerHandle
+
+    def remind() -> None:
+        nonlocal timer
+        timer = loop.call_later(_REMINDER_PERIOD_S, remind)
+        say(f"still waiting for {subject} after {loop.time() - started_s:.0f} s")
+
+    timer = loop.call_later(_FIRST_REMINDER_S, remind)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def until_tick_s(period_s: float) -> float:

@@ -210,7 +210,7 @@ def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
         state = daemon.MEMBERSHIP_STATE_LOCKED
     elif failure or member.has_expired:
         state = daemon.MEMBERSHIP_STATE_ERROR
-    error = failure or "; ".join(member.manager_problem or ()) or member.agent.last_error
+    error = failure or "; ".join(filter(None, member.manager_problem or ())) or member.agent.last_error
     return daemon.NodeInfoResponse(
         state=state,
         node_id=member.membership.node_id,

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 import grpc
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from orch_agent.daemon.agent import Agent
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
-from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
+from orch_agent.daemon.manager_process import LOG_ADVICE, ManagerRunner, ManagerSettings, ManagerStartup
 from orch_agent.daemon.manager_state import erase_state
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
@@ -31,25 +32,32 @@ from orch_model.access.certificate_roles import CertificateRole
 from orch_network.limits import HAPROXY_PROCESS, NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
+from orch_proto.control_pb2 import ClusterInfoRequest
+from orch_proto.control_pb2_grpc import ControlStub
 from orch_rpc.addresses import Address
 from orch_rpc.certificates import cluster_of_root, is_issued_by
-from orch_rpc.channels import SESSION_OPTIONS, is_listening
-from orch_rpc.errors import Unavailable
+from orch_rpc.channels import SESSION_OPTIONS, is_listening, unix_channel
+from orch_rpc.errors import FailedPrecondition, Unavailable
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import ManagerChannels, fetch_root
 from orch_rpc.tokens import parse_token
 from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
 from orch_support import loggers
-from orch_support.cancellation import TaskGroup
+from orch_support.cancellation import TaskGroup, first_error_group
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import until_tick_s
 
 log = loggers.get("member")
 KEEPER_CHECK_S = 1.0
 LEAVE_WAIT_S = 30.0
-READY_WAIT_S = 20.0
 READY_POLL_S = 0.01
+#: A command stops waiting when this many checks in a row find an obstacle, such as an unreachable etcd.
+OBSTACLE_CHECKS = 20
+OBSTACLE_CHECK_S = 1.0
+#: A manager that takes longer than this to answer counts as slow.
+_RESPONSE_WAIT_S = 1.0
+_START_OVER = "To start over, run orch cluster leave --force and repeat the command"
 #: In a healthy cluster, a demoted manager receives its new certificate within this time.
 DEMOTION_WAIT_S = 30.0
 _ROLES = {
@@ -92,6 +100,8 @@ class ClusterNode:
         self._page = PageSocket(gateway, options.run_dir, options.page)
         self.agent = Agent(membership, options, dial=self._dial, node=self, gateway=gateway)
         self._tasks: list[asyncio.Task[None]] = []
+        self._starting: asyncio.Task[None] | None = None
+        self._is_stopped = False
         self._role_change = asyncio.Lock()
 
     @property
@@ -124,13 +134,6 @@ class ClusterNode:
         """See `ManagerRunner.problem`."""
         return self.manager.problem if self.manager is not None else None
 
-    @property
-    def is_manager_starting(self) -> bool:
-        """Whether the node has a manager that does not accept connections yet, and is neither locked nor failed."""
-        if self.manager is None or self.manager.unavailable_reason:
-            return False
-        return not is_listening(self.manager_socket)
-
     # ---- life cycle --------------------------------------------------------------------------------
 
     async def start(self, startup: ManagerStartup) -> None:
@@ -140,6 +143,15 @@ class ClusterNode:
         if self.is_manager:
             # The manager is the slowest to start. The agent retries until it is up.
             self._start_manager(startup)
+        # This is a task of its own, so that an interrupted command does not leave the node without an agent.
+        self._starting = self._group.create_task(self._start_agent(), name="agent-start")
+        await self._wait_until_started()
+
+    async def _wait_until_started(self) -> None:
+        if self._starting is not None:
+            await asyncio.wait({self._starting})
+
+    async def _start_agent(self) -> None:
         await asyncio.to_thread(replace_outdated_network_processes, self._options.network_root)
         await self._start_keeper()
         self._tasks = [
@@ -147,49 +159,6 @@ class ClusterNode:
             self._group.create_task(self.agent.run(), name="agent"),
             self._group.create_task(self._certificates.run(self._on_renewed), name="certificate"),
         ]
-
-    async def wait_connected(self, what: str) -> None:
-        """Waits for a session with the leader.
-
-        Args:
-            what: the first part of the error message, such as "the cluster was created, but ...".
-
-        Raises:
-            Unavailable: no session was established in time.
-        """
-        deadline = asyncio.get_running_loop().time() + READY_WAIT_S
-        awaits_own_manager = True
-        while not self.agent.session_connected:
-            failure = self.manager.unavailable_reason if self.manager is not None else ""
-            if failure or asyncio.get_running_loop().time() > deadline:
-                reason = failure or self.agent.last_error or f"no manager responded within {READY_WAIT_S:g} s"
-                advice = "check orchd's log, and run orch node info in a moment"
-                raise Unavailable(what, *(self.manager_problem or (reason, advice)))
-            if awaits_own_manager and self.is_manager and is_listening(self.manager_socket):
-                # The agent has been backing off while the manager was starting.
-                awaits_own_manager = False
-                self.agent.reconnect_now()
-            await asyncio.sleep(READY_POLL_S)
-        if self.manager is not None:
-            self.manager.mark_started()
-
-    async def wait_for_manager(self, what: str) -> None:
-        """Waits until the manager process accepts connections.
-
-        Raises:
-            Unavailable: the manager failed or did not start in time.
-        """
-        deadline = asyncio.get_running_loop().time() + READY_WAIT_S
-        while not (self.manager is not None and self.manager.running and is_listening(self.manager_socket)):
-            failure = (
-                self.manager.unavailable_reason if self.manager is not None else "this node is no longer a manager"
-            )
-            if failure or asyncio.get_running_loop().time() > deadline:
-                reason = failure or f"the manager did not start within {READY_WAIT_S:g} s"
-                raise Unavailable(what, *(self.manager_problem or (reason, "check orchd's log and orch node info")))
-            await asyncio.sleep(READY_POLL_S)
-        self.manager.mark_started()
-        self.agent.reconnect_now()
 
     async def identity_for_rejoining(self, manager: Address, token: str) -> Identity | None:
         """Returns the identity that proves this node's ID to a manager, or None if the node must leave first.
@@ -219,6 +188,8 @@ class ClusterNode:
 
     async def stop(self) -> None:
         """Stops the agent and the manager. Containers and the keeper keep running."""
+        self._is_stopped = True
+        await self._wait_until_started()
         self._page.close()
         tasks, self._tasks = self._tasks, []
         for task in reversed(tasks):
@@ -243,6 +214,7 @@ class ClusterNode:
         Args:
             is_last_manager: also delete the cluster's state from etcd.
         """
+        await self._wait_until_started()
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
@@ -264,10 +236,109 @@ class ClusterNode:
             await asyncio.to_thread(shutil.rmtree, self._options.run_dir / directory, ignore_errors=True)
         return notes
 
+    # ---- waiting for the manager -------------------------------------------------------------------
+
+    async def wait_connected(self, what: str) -> None:
+        """Waits for a session with the leader, however slow this node is.
+
+        Args:
+            what: the first part of the error message, such as "the cluster was created, but ...".
+
+        Raises:
+            FailedPrecondition: the manager exited, or the node was stopped.
+            Unavailable: the manager keeps reporting a problem, or the agent keeps failing to connect.
+        """
+        if self.is_manager:
+            await self.wait_for_manager(what)
+        await self._wait(lambda: self.agent.session_connected, what, _START_OVER, needs_session=True)
+
+    async def wait_for_manager(self, what: str, retry_advice: str = _START_OVER) -> None:
+        """Waits until the manager that was just started accepts connections, however slow it is.
+
+        Args:
+            what: the first part of the error message.
+            retry_advice: a sentence that says how to try again if the manager crashes.
+
+        Raises:
+            FailedPrecondition: the manager exited, or the node was stopped.
+            Unavailable: the manager keeps reporting a problem.
+        """
+        await self._wait(lambda: self.manager is None or self._is_manager_listening(), what, retry_advice)
+        self.agent.reconnect_now()  # The agent has been backing off while the manager was starting.
+
+    async def wait_while_manager_starts(self) -> None:
+        """Waits until the manager, if there is one, accepts connections, exits or reports a problem."""
+        if (manager := self.manager) is None:
+            return
+        exits = manager.exits
+        while self.manager is manager and not self._is_manager_listening():
+            if manager.failure or manager.exits > exits or manager.problem:
+                return
+            await asyncio.sleep(READY_POLL_S)
+
+    async def _wait(
+        self, is_ready: Callable[[], bool], what: str, retry_advice: str, *, needs_session: bool = False
+    ) -> None:
+        """Waits for a condition until there is evidence of a failure. The time that has passed is no such evidence."""
+
+        async def poll() -> None:
+            while True:
+                if self._is_stopped:
+                    reason = "meanwhile, the node left the cluster or changed its address, or orchd was stopped"
+                    raise FailedPrecondition(what, reason, "check the node's state with orch node info")
+                if self.manager is not None and self.manager.exits:
+                    raise FailedPrecondition(what, *self.manager.explain_exit(retry_advice))
+                if is_ready():
+                    return
+                await asyncio.sleep(READY_POLL_S)
+
+        async def fail_on_lasting_obstacle() -> None:
+            checks = 0
+            while True:
+                await asyncio.sleep(OBSTACLE_CHECK_S)
+                obstacle = await self._find_obstacle(what, needs_session=needs_session)
+                checks = checks + 1 if obstacle else 0
+                if obstacle and checks >= OBSTACLE_CHECKS:
+                    raise obstacle
+
+        async with first_error_group() as group:
+            checking = group.create_task(fail_on_lasting_obstacle())
+            await poll()
+            checking.cancel()
+
+    async def _find_obstacle(self, what: str, *, needs_session: bool) -> Unavailable | None:
+        """Returns the error that the manager or the agent currently reports, or None if they may just be slow."""
+        if problem := self.manager_problem:
+            return Unavailable(what, *problem)
+        if not needs_session or not self.agent.last_error:
+            return None
+        is_only_manager = self.membership.managers == (self.membership.advertise_address,)
+        if is_only_manager and not await self._is_manager_responsive():
+            return None
+        advice = (
+            f"the node keeps trying: check that it can reach {', '.join(self.membership.managers)}, and {LOG_ADVICE}"
+        )
+        return Unavailable(what, self.agent.last_error, f"{advice}. {_START_OVER}")
+
+    def _is_manager_listening(self) -> bool:
+        return self.manager is not None and self.manager.running and is_listening(self.manager_socket)
+
+    async def _is_manager_responsive(self) -> bool:
+        try:
+            async with unix_channel(self.manager_socket) as channel:
+                await ControlStub(channel).ClusterInfo(ClusterInfoRequest(), timeout=_RESPONSE_WAIT_S)
+        except grpc.aio.AioRpcError as error:
+            return error.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
+        return True
+
     # ---- updates from the leader -------------------------------------------------------------------
 
     def node_changed(self, node: objects.Node) -> None:
         """Saves the node's name, and renews the certificate if its role has changed or the leader asks for that."""
+        if self.manager is not None:
+            # A message from the leader proves that the cluster exists. After an error, the next message tries again.
+            with contextlib.suppress(OSError):
+                self.manager.remove_bootstrap_file()
         if node.description.hostname != self.membership.hostname:
             self._save(replace(self.membership, hostname=node.description.hostname))
         desired_role = _ROLES.get(node.role or node.spec.desired_role)

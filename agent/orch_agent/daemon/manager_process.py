@@ -9,19 +9,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from orch_agent.host.processes import ChildProcess
+from orch_agent.host.processes import ChildProcess, describe_exit
 from orch_kernel.interpreter import python_module
 from orch_support.cancellation import TaskGroup
+from orch_support.state_files import remove_file
 
 EXIT_STATE_UNUSABLE: Final = 3
 #: The manager's state is encrypted and no valid unlock key was provided.
 EXIT_LOCKED: Final = 4
 #: The manager was removed from the cluster.
 EXIT_REMOVED: Final = 5
-#: The number of crashes during startup after which callers stop waiting for the manager.
-MAX_STARTUP_CRASHES: Final = 4
 UNLOCK_KEY_FILE: Final = "unlock.key"
 _PROBLEM_FILE: Final = "manager.problem"
+LOG_ADVICE: Final = "see orchd's log (under systemd: journalctl -u orchd)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,10 +92,10 @@ class ManagerRunner:
         self._settings = settings
         self._group = group
         self._startup = startup
-        #: Whether recovery as the only manager is still pending. A locked manager must be unlocked first.
-        self._recovery_pending = False
-        self._child = self._new_child()
-        self._task = group.create_task(self._child.run(), name="manager-process")
+        #: Held while a process runs, so that its replacement starts only after it has exited.
+        self._process_lock = asyncio.Lock()
+        self._is_stopped = False
+        self._start(startup)
 
     @property
     def running(self) -> bool:
@@ -118,7 +118,7 @@ class ManagerRunner:
 
     @property
     def problem(self) -> tuple[str, str] | None:
-        """What keeps the running manager from working and what to do about it, or None. The manager keeps trying."""
+        """What keeps the manager from working, or made it exit, and what to do about it. None if nothing does."""
         try:
             fields = json.loads((self._settings.run_dir / _PROBLEM_FILE).read_bytes())
         except FileNotFoundError:
@@ -126,50 +126,75 @@ class ManagerRunner:
         return fields["reason"], fields["advice"]
 
     @property
-    def unavailable_reason(self) -> str:
-        """The reason to stop waiting for the manager (a fatal exit or a crash loop), or an empty string."""
-        if self.failure or self._child.restarts < MAX_STARTUP_CRASHES:
-            return self.failure
+    def exits(self) -> int:
+        """How many times the process has exited since it was started, unlocked or told to recover."""
+        return self._child.exits
+
+    def explain_exit(self, retry_advice: str) -> tuple[str, str]:
+        """Returns why the process last exited and what to do about it, which ends with `retry_advice` after a crash."""
         status = self._child.last_status
-        return (
-            f"the manager process exited {self._child.restarts} times, most recently with exit status "
-            f"{status}; see its log"
-        )
+        assert status is not None
+        if status in (EXIT_LOCKED, EXIT_REMOVED):
+            return self.failure, ""
+        reason = f"the manager process {describe_exit(status)}"
+        cause, advice = self.problem or ("", "")
+        if cause:
+            reason += f": {cause}"
+        advice = advice or LOG_ADVICE
+        if not self.failure:
+            advice += ". orchd restarts the manager automatically, and orch node info shows its state"
+        return reason, f"{advice}. {retry_advice}"
 
-    def mark_started(self) -> None:
-        """Records that the manager has its state, so that later starts omit the startup options."""
-        self._startup = ManagerStartup()
-        self._recovery_pending = False
+    def remove_bootstrap_file(self) -> None:
+        """Deletes the initial objects of a new cluster, if there are any. They include the root CA's private key."""
+        if self._startup.bootstrap is not None:
+            remove_file(self._startup.bootstrap)
+            self._startup = replace(self._startup, bootstrap=None)
 
-    async def unlock(self, key: str) -> None:
+    def unlock(self, key: str) -> None:
         """Restarts a locked manager with a key. The key stays on a tmpfs until the process has read it."""
         path = self._settings.run_dir / UNLOCK_KEY_FILE
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as handle:
             handle.write(key)
-        await self.restart()
+        # A recovery is still pending only if the very process that was started for it found the state locked.
+        self._restart(force_new_cluster=self._startup.force_new_cluster and self.exits == 1)
 
-    async def force_new_cluster(self) -> None:
+    def force_new_cluster(self) -> None:
         """Restarts the process as the cluster's only manager."""
-        self._recovery_pending = True
-        await self.restart()
-
-    async def restart(self) -> None:
-        """Restarts the process."""
-        await self.stop()
-        startup = replace(self._startup, force_new_cluster=self._recovery_pending)
-        self._child = self._new_child(startup)
-        self._task = self._group.create_task(self._child.run(), name="manager-process")
+        self._restart(force_new_cluster=True)
 
     async def stop(self) -> None:
         """Stops the process and does not restart it."""
-        # An earlier caller may have been cancelled. A second cancellation would abandon the wait for the process.
+        self._is_stopped = True
+        self._cancel()
+        async with self._process_lock:
+            self._forget_problem()
+
+    def _restart(self, *, force_new_cluster: bool) -> None:
+        """Replaces the process in the background, so that an interrupted command cannot leave the manager stopped."""
+        if not self._is_stopped:
+            self._cancel()
+            self._start(replace(self._startup, force_new_cluster=force_new_cluster))
+
+    def _cancel(self) -> None:
+        # A second cancellation would abandon the wait for the process to exit.
         if not self._task.cancelling():
             self._task.cancel()
-        await asyncio.wait({self._task})
-        (self._settings.run_dir / _PROBLEM_FILE).unlink(missing_ok=True)
 
-    def _new_child(self, startup: ManagerStartup | None = None) -> ChildProcess:
-        command = manager_command(self._settings, startup or self._startup)
-        restart_command = manager_command(self._settings, replace(self._startup, force_new_cluster=False))
-        fatal = (EXIT_STATE_UNUSABLE, EXIT_LOCKED, EXIT_REMOVED)
-        return ChildProcess("manager", command, restart_command=restart_command, fatal_exit_codes=fatal)
+    def _start(self, startup: ManagerStartup) -> None:
+        self._startup = startup
+        self._child = ChildProcess(
+            "manager",
+            manager_command(self._settings, startup),
+            restart_command=manager_command(self._settings, replace(startup, force_new_cluster=False)),
+            fatal_exit_codes=(EXIT_STATE_UNUSABLE, EXIT_LOCKED, EXIT_REMOVED),
+        )
+        self._task = self._group.create_task(self._run(self._child), name="manager-process")
+
+    async def _run(self, child: ChildProcess) -> None:
+        async with self._process_lock:
+            self._forget_problem()
+            await child.run()
+
+    def _forget_problem(self) -> None:
+        (self._settings.run_dir / _PROBLEM_FILE).unlink(missing_ok=True)

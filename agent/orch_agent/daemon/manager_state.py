@@ -15,13 +15,15 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from orch_agent.daemon.addresses import NodeAddresses
-from orch_agent.daemon.manager_process import UNLOCK_KEY_FILE
+from orch_agent.daemon.manager_process import LOG_ADVICE, UNLOCK_KEY_FILE
 from orch_agent.host.membership import NodeMembership
+from orch_agent.host.processes import describe_exit
 from orch_kernel.interpreter import python_module
 from orch_proto.daemon_pb2 import InitClusterRequest, RestoreClusterRequest
 from orch_rpc.errors import Internal, OrchError, from_call_error
 
-_WAIT_S: Final = 120.0
+#: Only erasing has a time limit, because a node must be able to leave its cluster whatever happens.
+_ERASE_WAIT_S: Final = 120.0
 _Request = InitClusterRequest | RestoreClusterRequest
 
 
@@ -84,7 +86,10 @@ async def erase_state(state_dir: Path) -> list[str]:
     if not uses_etcd(state_dir):
         return []
     try:
-        await _run("erase", state_dir)
+        async with asyncio.timeout(_ERASE_WAIT_S):
+            await _run("erase", state_dir)
+    except TimeoutError:
+        return [f"cannot erase the cluster's state: it took longer than {_ERASE_WAIT_S:g} s; {LOG_ADVICE}"]
     except OrchError as error:
         return [str(error)]
     return ["the cluster's state was deleted from etcd"]
@@ -111,14 +116,11 @@ async def _run(action: str, state_dir: Path, *arguments: str, spec: bytes = b"")
     process = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
     )
-    what = f"cannot {action} the cluster's state"
     try:
-        async with asyncio.timeout(_WAIT_S):
-            result = json.loads((await process.communicate(spec))[0])
-    except TimeoutError as error:
-        raise Internal(what, f"it took longer than {_WAIT_S:g} s", "see orchd's log") from error
+        result = json.loads((await process.communicate(spec))[0])
     except ValueError as error:
-        raise Internal(what, f"the process ended with status {process.returncode}", "see orchd's log") from error
+        reason = f"the process {describe_exit(await process.wait())}"
+        raise Internal(f"cannot {action} the cluster's state", reason, LOG_ADVICE) from error
     finally:
         if process.returncode is None:
             process.kill()

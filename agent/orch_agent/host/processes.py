@@ -58,7 +58,8 @@ class ChildProcess:
         fatal_exit_codes: Sequence[int] = (),
     ) -> None:
         self.name = name
-        self.restarts = 0
+        #: How many times the process has exited without being asked to.
+        self.exits = 0
         self.pid: int | None = None
         self.failure = ""
         #: The most recent exit status, or None if the process has never exited.
@@ -83,6 +84,7 @@ class ChildProcess:
             finally:
                 self.pid = None
             self.last_status = code
+            self.exits += 1
             if code in self._fatal:
                 self.failure = f"the {self.name} process refused to run (exit status {code}); see its log"
                 log.error("process.refused", name=self.name, status=code)
@@ -93,7 +95,11 @@ class ChildProcess:
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RESTART_LAST_S)
             self._command = self._restart_command
-            self.restarts += 1
+
+
+def describe_exit(status: int) -> str:
+    """Says how a child process ended, such as "exited with status 1". A negative status stands for a signal."""
+    return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
 
 async def stop_process(process: asyncio.subprocess.Process) -> None:

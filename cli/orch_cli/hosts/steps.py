@@ -55,7 +55,7 @@ async def install(shell: RootShell, unlock_key: str = "") -> None:
     Both are one script, so an interruption does not leave the manager locked.
     """
     report(shell, f"installing orch {VERSION}")
-    # On a slow host, unlocking can come too early, or give up waiting. `wait_until_ready` has the last word.
+    # Unlocking fails if the manager is not locked, or crashes while it starts. `wait_until_ready` has the last word.
     unlock = piped(unlock_key, f"{ORCH} cluster unlock")
     script = [
         f"set -e; rm -rf {_UNPACKED}; trap 'rm -rf {_UNPACKED}' EXIT; mkdir -p {_UNPACKED}",

@@ -17,6 +17,7 @@ from orch_proto.raft_pb2 import GetDatastoreResponse
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_locked, prepare_joiner
 from orch_raft.transport.interface import Transport
+from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
 
 _log = loggers.get("manager")
@@ -64,7 +65,7 @@ async def prepare_state(options: StartupOptions, transport: Transport | None) ->
 
     Raises:
         StorageError: the directory is unusable.
-        OrchError: the bootstrap file or unlock key cannot be read.
+        OrchError: the bootstrap file cannot be read.
     """
     return await asyncio.to_thread(_prepare_state, options, transport)
 
@@ -108,15 +109,14 @@ def _initial_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | 
 
 
 def _unlock_key(file: Path | None) -> bytes | None:
-    """Reads and deletes the unlock key file, if there is one.
-
-    Raises:
-        InvalidArgument: the file does not contain a valid key.
-    """
+    """Reads and deletes the unlock key file. Returns None without a valid key, so a locked state stays locked."""
     if file is None or not file.exists():
         return None
     try:
         text = file.read_text(encoding="utf-8")
     finally:
         file.unlink(missing_ok=True)
-    return parse_key(text)
+    try:
+        return parse_key(text)
+    except InvalidArgument:
+        return None

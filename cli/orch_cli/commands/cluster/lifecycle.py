@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import orch
-from orch_cli.connection import connect
+from orch_cli.connection import connect, print_notice
 from orch_cli.errors import EXIT_OK, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_client_certificate, add_datastore, datastore
@@ -63,7 +63,7 @@ async def _run_init(arguments: argparse.Namespace) -> int:
     spec = ClusterSpec(network=network if network.ByteSize() else None)
     if arguments.task_history_limit is not None:
         spec.orchestration.task_history_limit = arguments.task_history_limit
-    async with orch.connect_daemon(arguments.host, wait_s=_DAEMON_START_S) as daemon:
+    async with orch.connect_daemon(arguments.host, wait_s=_DAEMON_START_S, on_notice=print_notice) as daemon:
         response = await daemon.init(
             spec,
             availability=parse_availability(arguments.availability),
@@ -88,7 +88,7 @@ def _configure_join(parser: argparse.ArgumentParser) -> None:
 
 async def _run_join(arguments: argparse.Namespace) -> int:
     token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
-    async with orch.connect_daemon(arguments.host) as daemon:
+    async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         response = await daemon.join(
             arguments.manager,
             token,

@@ -13,7 +13,7 @@ import orch
 from orch_cli.archives import archive_output
 from orch_cli.commands.backup_target import add_target_options, has_target_options, read_recovery_key, read_target
 from orch_cli.commands.cluster.restored_data import DataRestore
-from orch_cli.connection import connect
+from orch_cli.connection import connect, print_notice
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_datastore, datastore
@@ -68,7 +68,7 @@ async def _run_unlock(arguments: argparse.Namespace) -> int:
         key = _ask("Unlock key: ")
     if not key.strip():
         raise UsageError("cannot unlock", "no key was given", f"set {_UNLOCK_VARIABLE}, or enter the key at the prompt")
-    async with orch.connect_daemon(arguments.host) as daemon:
+    async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         await daemon.unlock(key.strip())
     print("The manager of this node is unlocked.")
     return EXIT_OK
@@ -89,7 +89,7 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
             "a cluster on etcd needs no recovery. Otherwise, if most managers are permanently lost, run: "
             "orch cluster recover --force",
         )
-    async with orch.connect_daemon(arguments.host) as daemon:
+    async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         response = await daemon.recover()
     print(f"Cluster {response.cluster_id} recovered with this node ({response.node_id}) as its only manager.")
     print("To reinstate a lost manager that returns, run orch node demote NODE, then orch node promote NODE.")
@@ -144,7 +144,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         advice = "specify a file created by orch cluster backup, or a backup target with --from"
         raise CliError("cannot restore", f"{arguments.file} cannot be read", advice)
     with arguments.file.open("rb") as stream:
-        async with orch.connect_daemon(arguments.host) as daemon:
+        async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
             response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
     print(_AFTER_RESTORE)
@@ -192,7 +192,7 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
     what = "cannot restore the cluster"
     at = parse_time(arguments.at)
     target = read_target(arguments.target, arguments)
-    async with orch.connect_daemon(arguments.host) as daemon:
+    async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         node = await daemon.info()
         is_continued = node.role == NODE_ROLE_MANAGER and await _are_backups_paused(arguments)
         if node.cluster_id and not is_continued:
