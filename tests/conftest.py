@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -51,6 +53,28 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
     after = process_state.snapshot(descriptors)
     changed = [name for name in before | after if before.get(name) != after.get(name)]
     assert not changed, f"the test changed its own process ({', '.join(changed)}): use monkeypatch or in_child"
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Groups the tests for ``--dist loadgroup``, so that a parallel run starts each shared playground only once.
+
+    All files that use the same shared playground run in one process. Every other file is a group of its own.
+    """
+    groups: dict[Path, str] = {}
+    for fixture in ("trio", "playground"):
+        for item in items:
+            is_overridden = hasattr(item.module, fixture)
+            if fixture in item.fixturenames and not is_overridden:
+                groups.setdefault(item.path, fixture)
+    for item in items:
+        item.add_marker(pytest.mark.xdist_group(groups.get(item.path, str(item.path))))
+
+
+def pytest_collection_finish() -> None:
+    """Hides the imported modules and the collected tests from the garbage collector, which would keep scanning them."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -31,7 +31,7 @@ run_part() {
         -m "(long and not slow) or hypothesis" "${on_two_cores[@]}" ;;
     simulation | fuzz) test_group "$1" "tests/$1" --tier long "${on_two_cores[@]}" ;;
     node) root_group node "${node[@]}" --tier long --dist worksteal ;;
-    gateway) root_group gateway tests/e2e/docker --tier long ;;
+    gateway) root_group gateway tests/e2e/docker --tier long --dist loadfile ;;
     web) root_group web tests/e2e/web --tier long ;;
     journeys)
       fetch_image_packages debian

@@ -82,7 +82,7 @@ def certificate(lab: Lab, rounds: int) -> None:
             site.curl("--http2")
         times_s.append(time.monotonic() - started_s)
         assert lab.pebble.orders() == orders + 1
-        lab.remove_stacks()
+        lab.playground.remove_stacks()
     print(f"deploy to HTTPS on three nodes, one order each: {summary(times_s)}")
 
 
@@ -248,7 +248,7 @@ def main() -> None:
         print(subprocess.run(["haproxy", "-v"], capture_output=True, text=True, check=True).stdout.split(" - ")[0])
         for name in options.only:
             parts[name](lab, options.rounds)
-            lab.remove_stacks()
+            lab.playground.remove_stacks()
 
 
 if __name__ == "__main__":

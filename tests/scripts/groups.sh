@@ -12,7 +12,7 @@ simulated=(tests/simulation tests/fuzz)
 # The longest tests come first, so that no process is left alone with one at the end.
 real=(tests/{e2e,compatibility,integration})
 # Tests that need root mostly wait, so several processes share the cores. Each has its own network and mounts.
-isolated=(--dist loadfile --no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
+isolated=(--dist loadgroup --no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
 on_two_cores=(--numprocesses 2 --dist worksteal)
 pytest_arguments=()
 

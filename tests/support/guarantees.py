@@ -33,7 +33,8 @@ GUARANTEES = {
         "After any process is killed or any node loses power, the cluster converges and leaks nothing."
     ),
     "everything has a limit": (
-        "Every queue, retry, wait, buffer and message has a limit. Reaching it gives an error that names it."
+        "Every queue, retry, wait, buffer and message has a limit. Reaching it gives an error that names it. "
+        "The exception is a command that starts a manager: it waits for as long as that process is alive."
     ),
     "nothing is accepted silently": "Nothing is accepted silently. Success is only reported for what runs.",
     "access control cannot be bypassed": (

@@ -54,7 +54,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skips a test that has hung. With ``--dist loadfile``, xdist would give it to one worker after the other."""
+    """Skips a test that has hung. With ``--dist loadgroup``, xdist would give it to one worker after the other."""
     if _is_worker(item) and _note_of_hang(item).exists():
         pytest.skip("the test has already failed by hanging")
 

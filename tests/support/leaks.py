@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from orch_playground.cleanup import unescape
+from orch_playground.cleanup import cgroup_directories, unescape
 from orch_playground.layout import NAMESPACES, Layout, NodeLayout
 from orch_playground.processes import all_pids, identify
 
@@ -64,15 +64,12 @@ def host(layout: Layout) -> Footprint:
     """Returns the host's footprint: everything in CI, otherwise only the playground's objects."""
     marks = (f"orch-{layout.name}", layout.host_link, layout.table)
 
-    def is_marked(name: str) -> bool:
-        return any(mark in name for mark in marks)
-
     def own(name: str) -> bool:
-        return WHOLE_HOST or is_marked(name)
+        return WHOLE_HOST or any(mark in name for mark in marks)
 
     return Footprint(
         mounts=Counter(point for point in _mount_points() if own(point) and point != str(NAMESPACES)),
-        cgroups=Counter(_cgroups(is_marked)),
+        cgroups=Counter(_cgroups(layout.cgroup_root)),
         links=Counter(name for name in links_of(Path(f"/proc/{os.getpid()}/ns/net")) if own(name)),
         namespaces=Counter(name for name in _names(NAMESPACES) if own(name)),
         rules=Counter(line for line in _ruleset(["nft"]) if own(line)),
@@ -91,7 +88,7 @@ def node(layout: NodeLayout) -> Footprint:
     """Returns the kernel objects of a node's containers, networks and services."""
     enter = ["nsenter", f"--net={layout.namespace_path}", "--"]
     roots = (f"{layout.run_dir}/", f"{layout.state_dir}/")
-    directories = _cgroups(lambda directory: f"{layout.cgroup_parent}/" in directory)
+    directories = [path for path in _cgroups(layout.cgroup_parent) if f"{layout.cgroup_parent}/" in path]
     return Footprint(
         mounts=Counter(_numberless(point) for point in _mount_points() if point.startswith(roots)),
         cgroups=Counter(_numberless(directory) for directory in directories),
@@ -149,13 +146,11 @@ def _mount_points() -> Iterator[str]:
         yield unescape(line.split(" ")[4])
 
 
-def _cgroups(is_selected: Callable[[str], bool]) -> Iterator[str]:
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        remaining, _, right = line.partition(" - ")
-        if right.split(" ")[0] in {"cgroup", "cgroup2"}:
-            for directory, _, _ in os.walk(unescape(remaining.split(" ")[4])):
-                if is_selected(directory) and not _has_only_spares(Path(directory)):
-                    yield directory
+def _cgroups(parent: str) -> Iterator[str]:
+    for top in cgroup_directories(parent):
+        for directory, _, _ in os.walk(top):
+            if not _has_only_spares(Path(directory)):
+                yield directory
 
 
 def _ruleset(nft: list[str]) -> list[str]:

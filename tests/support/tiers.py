@@ -30,11 +30,17 @@ _LEAST_TIMEOUT_S = {Tier.SLOW: 400, Tier.LONG: 900}
 
 
 def tier_of(item: pytest.Item) -> Tier:
-    """Returns a test's tier. `slow` takes precedence over `long`, so that CI can run a sample of a long file."""
-    if item.get_closest_marker("slow"):
-        return Tier.SLOW
-    if item.get_closest_marker("long"):
-        return Tier.LONG
+    """Returns a test's tier.
+
+    A marker on the test takes precedence over one on its file. If the test has both `slow` and `long`, it is slow, so
+    that CI can run a sample of a long test's parameters.
+    """
+    for node in item.iter_parents():
+        markers = {marker.name for marker in node.own_markers}
+        if "slow" in markers:
+            return Tier.SLOW
+        if "long" in markers:
+            return Tier.LONG
     if item.nodeid.startswith("tests/unit/") and not item.get_closest_marker("needs"):
         return Tier.FAST
     return Tier.DEFAULT

@@ -52,9 +52,7 @@ def healthy_cluster(cluster: Playground) -> Iterator[Playground]:
     before = {node: leaks.node(node) for node in cluster.nodes}
     yield cluster
     cluster.recover()
-    manager = cluster.leader()
-    for stack in cluster.orch("stack", "ls", "--format", "{{.Name}}", node=manager).stdout.split():
-        cluster.orch("stack", "rm", stack, node=manager)
+    cluster.remove_stacks()
     for node, footprint in before.items():
         remaining = leaks.settled_difference(footprint, lambda node=node: leaks.node(node), only_new=True)  # type: ignore[misc]
         assert not remaining, f"the test leaked on {node.hostname}: {remaining}"
@@ -80,4 +78,4 @@ def module_lab(trio: Playground, request: pytest.FixtureRequest) -> Iterator[Lab
 def lab(module_lab: Lab) -> Iterator[Lab]:
     """Three nodes that can serve routes. Teardown removes all stacks."""
     yield module_lab
-    module_lab.remove_stacks()
+    module_lab.playground.remove_stacks()

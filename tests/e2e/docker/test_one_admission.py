@@ -236,10 +236,16 @@ def comparable(stored: ServiceSpec) -> ServiceSpec:
     return spec
 
 
-@pytest.mark.parametrize(
-    "row",
-    [pytest.param(row, id=name, marks=[] if name in QUICK else pytest.mark.slow) for name, row in ROWS.items()],
-)
+def markers_of(name: str) -> list[pytest.MarkDecorator]:
+    """CI tries every valid row, but only a sample of the refusals, because those all take the same path."""
+    if name in QUICK:
+        return []
+    if not ROWS[name].refusal or name in ("endless restart delay", "tiny limit", "capability"):
+        return [pytest.mark.slow]
+    return [pytest.mark.long]
+
+
+@pytest.mark.parametrize("row", [pytest.param(row, id=name, marks=markers_of(name)) for name, row in ROWS.items()])
 def test_every_entrance_agrees(playground: Playground, docker: DockerCli, api: ApiClient, row: Row) -> None:
     """A valid service is stored alike, and an invalid one is refused for the same reason and leaves no service."""
     outcomes: dict[str, str] = {}

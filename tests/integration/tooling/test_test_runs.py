@@ -15,6 +15,7 @@ from support.paths import ROOT
 HANGING = """
 import contextlib, pathlib, time, pytest
 
+pytestmark = pytest.mark.xdist_group("shared")
 leftovers = []
 
 @pytest.fixture(scope="session")
@@ -63,7 +64,7 @@ def run_groups(directory: Path, tests: str, script: str) -> tuple[int, list[str]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("distribution", ["loadfile", "worksteal"])
+@pytest.mark.parametrize("distribution", ["loadgroup", "worksteal"])
 def test_a_hang_fails_only_its_own_test(tmp_path: Path, distribution: str) -> None:
     """Its shared fixtures are torn down, and the other tests run in a new process."""
     result = run_groups(tmp_path, HANGING.format(caught=""), f"test_group one $1 -n 1 --dist {distribution}")

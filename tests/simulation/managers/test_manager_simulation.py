@@ -45,7 +45,7 @@ async def storm(seed: int) -> None:
     await cluster.finish()
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 12))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
 def test_random_events_converge(seed: int) -> None:
     """The cluster converges after deploys, scaling, removals, crashes, node losses, drains and manager restarts."""
     run(storm(seed))

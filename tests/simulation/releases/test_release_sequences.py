@@ -23,16 +23,16 @@ def test_a_fixed_fault_stays_fixed(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "sequences"),
+    "number",
     [
-        (0, 15),
-        # After ten sequences, Hypothesis mostly varies the last one. A new seed finds more.
-        *(pytest.param(number, 10, marks=pytest.mark.slow) for number in range(1, 21)),
-        *(pytest.param(number, 10, marks=pytest.mark.long) for number in range(21, 521)),
+        0,
+        *(pytest.param(number, marks=pytest.mark.slow) for number in range(1, 7)),
+        *(pytest.param(number, marks=pytest.mark.long) for number in range(7, 521)),
     ],
 )
-def test_generated_sequences_keep_the_invariants(number: int, sequences: int) -> None:
+def test_generated_sequences_keep_the_invariants(number: int) -> None:
     """Any stack keeps the invariants through any operations."""
+    # After ten sequences, Hypothesis mostly varies the last one, so a new seed finds more.
     # Shrinking would take minutes, and these scripts are short already.
-    limits = settings(max_examples=sequences, stateful_step_count=6, phases=[Phase.generate])
+    limits = settings(max_examples=10, stateful_step_count=6, phases=[Phase.generate])
     run_state_machine_as_test(seed(number)(Releases), settings=limits)

@@ -32,6 +32,7 @@ from support.simulation.random_events import set_drained
 from support.simulation.reports import problems, story
 from support.simulation.shop_rig import ONE_PER_NODE, V2, Cluster, roll_back, shop
 from support.simulation.virtual_time import run
+from support.tiers import sampled_in_ci
 
 CALM_S = 60
 #: The longest time from a lower load until the count has followed.
@@ -267,8 +268,8 @@ def test_a_quota_counts_the_maximum() -> None:
     simulate(scenario, scaled())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("target", [CPU, REQUESTS])
+@pytest.mark.long
+@pytest.mark.parametrize("target", sampled_in_ci([CPU, REQUESTS], REQUESTS))
 @pytest.mark.parametrize("reason", ["silent node", "crash loop", "canary"])
 def test_what_keeps_the_replicas(target: str, reason: str) -> None:
     """The service still grows, and shrinks once the reason has gone."""

@@ -34,6 +34,7 @@ from orch_rpc.servers import END_OF_STREAM
 from support.fuzz.request_world import Context, World
 from support.fuzz.stall_meter import MeteredLoop
 from support.simulation.team_requests import KINDS, TEAMS, Requests, generous_team
+from support.tiers import sampled_in_ci
 
 STEPS = 300
 ADMIN = ("anna", UserRole.ADMIN, "")
@@ -233,8 +234,8 @@ def changed_owners(events: list[Any]) -> set[str]:
 
 
 @pytest.mark.guarantee("access control cannot be bypassed")
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(13))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", sampled_in_ci(range(13), 0, 1, 2, 3))
 def test_teams_stay_within_their_allowances_and_objects(seed: int) -> None:
     """It would prove nothing if every request were refused, so some must succeed."""
     with asyncio.Runner(loop_factory=MeteredLoop) as runner:

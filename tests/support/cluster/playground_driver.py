@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from orch_playground import etcd
+from orch_playground import etcd, faults, record
 from orch_playground.cleanup import cgroup_directories
 from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
@@ -58,10 +58,12 @@ class Result:
     stderr: str
 
 
-def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0) -> T:
-    """Polls until a condition is true and returns its value. Fails with the last value on timeout."""
+def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0, *, pause_s: float = POLL_S) -> T:
+    """Polls until a condition is true and returns its value. Fails with the last value on timeout.
+
+    Pass a longer ``pause_s`` if the condition runs a command for many seconds, which would otherwise occupy a core.
+    """
     deadline = time.monotonic() + limit_s
-    pause_s = POLL_S
     while True:
         value = condition()
         if value:
@@ -70,7 +72,8 @@ def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0
             raise AssertionError(f"timed out after {limit_s:g} s waiting for {what}; last value: {value!r}")
         time.sleep(pause_s)
         # Polling takes CPU time from the cluster that the test is waiting for.
-        pause_s = min(pause_s * 1.1, MAX_POLL_S)
+        if pause_s < MAX_POLL_S:
+            pause_s *= 1.1
 
 
 def unique_subnet(number: int) -> str:
@@ -185,6 +188,12 @@ class Playground:
         self, stack: str, text: str, *options: str, ok: bool = True, limit_s: float = COMMAND_TIMEOUT_S
     ) -> Result:
         return self.orch("deploy", "--name", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
+
+    def remove_stacks(self) -> None:
+        """Removes all stacks, and waits until their tasks are gone."""
+        names = [item.stack.annotations.name for item in self.objects(types_pb2.OBJECT_KIND_STACK)]
+        if names:
+            self.orch("stack", "rm", *names, node=self.leader())
 
     # ---- access ----------------------------------------------------------------------------------
 
@@ -410,12 +419,21 @@ class Playground:
 
         return wait_for(find, "a leader")
 
+    def clear_faults(self) -> None:
+        """Ends partitions and delays, resumes frozen processes, and starts stopped nodes."""
+        # Most tests leave little to repair, and looking costs much less than running a command.
+        if faults.load(self.layout) != faults.Faults():
+            self.heal()
+        hosts = self.layout.hosts
+        if any(process.is_stopped() for process in processes_of(hosts)):
+            for host in hosts:
+                self.playground("kill", host.hostname, "--signal", "CONT", ok=False)
+        if not all(daemon and daemon.is_alive() for daemon in map(record.daemon_of, hosts)):
+            self.start()
+
     def recover(self, limit_s: float = 40.0) -> None:
         """Clears all faults, starts stopped nodes, and waits until every node is ready."""
-        self.heal()
-        for node in self.layout.hosts:
-            self.playground("kill", node.hostname, "--signal", "CONT", ok=False)
-        self.start()
+        self.clear_faults()
 
         def all_ready() -> bool:
             info = self.info()

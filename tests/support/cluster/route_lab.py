@@ -104,11 +104,6 @@ class Lab:
         tasks = self.playground.tasks
         wait_for(lambda: all(task.status.state > TASK_STATE_RUNNING for task in tasks(name)), f"{name} to be idle", 90)
 
-    def remove_stacks(self) -> None:
-        leader = self.playground.leader()
-        for stack in self.playground.orch("stack", "ls", "--format", "{{.Name}}", node=leader).stdout.split():
-            self.playground.orch("stack", "rm", stack, node=leader)
-
 
 def local_lab(playground: Playground) -> Lab:
     """Equips a playground that has the image ``test:1``."""

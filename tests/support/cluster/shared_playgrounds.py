@@ -89,7 +89,6 @@ def clean(playground: Playground) -> Iterator[Playground]:
     """The single-node playground. Teardown removes all stacks and checks for leaks."""
     before = leaks.node(playground.node)
     yield playground
-    for stack in playground.orch("stack", "ls", "--format", "{{.Name}}").stdout.split():
-        playground.orch("stack", "rm", stack)
+    playground.remove_stacks()
     remaining = leaks.settled_difference(before, lambda: leaks.node(playground.node), only_new=True)
     assert not remaining, f"the test leaked on the node: {remaining}"

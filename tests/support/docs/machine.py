@@ -144,7 +144,7 @@ class Shell:
         try:
             if step.eventually or step.keeps_running:
                 with contextlib.suppress(AssertionError):
-                    wait_for(attempt, step.command, EVENTUALLY_S)
+                    wait_for(attempt, step.command, EVENTUALLY_S, pause_s=0.5)
             else:
                 attempt()
         finally:

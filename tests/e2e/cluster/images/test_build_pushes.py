@@ -178,7 +178,7 @@ def test_a_cache_needs_no_quorum(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("signal", ["TERM", "KILL"])
+@pytest.mark.parametrize("signal", ["TERM", pytest.param("KILL", marks=pytest.mark.slow)])
 def test_a_relayed_build_outlasts_the_leader(tmp_path: Path, busybox: str, signal: str) -> None:
     """The step that was running starts again, and the earlier one comes from the cache."""
     (context := tmp_path / "app").mkdir()

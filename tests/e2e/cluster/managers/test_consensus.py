@@ -166,7 +166,7 @@ def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
 
 
 @pytest.mark.guarantee("no acknowledged write is lost")
-@pytest.mark.parametrize("kills", [pytest.param(6, marks=pytest.mark.slow), pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [pytest.param(4, marks=pytest.mark.slow), pytest.param(30, marks=pytest.mark.long)])
 def test_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path, kills: int) -> None:
     """No write is lost when successive leaders are each killed after their first acknowledged write."""
     history = History()

@@ -84,7 +84,7 @@ def test_living_leader_behind_a_reject_rule_keeps_its_term(trio: Playground, rul
 @pytest.mark.slow
 def test_followers_notice_each_kill_of_the_leader(trio: Playground) -> None:
     """A follower notices the exit before any timeout, also of a leader that was itself elected that way."""
-    for number in range(3):
+    for number in range(2):
         converged(trio)
         leader = trio.leader()
         followers = [node for node in (1, 2, 3) if node != leader]

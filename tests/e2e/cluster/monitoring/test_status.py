@@ -43,7 +43,7 @@ def problem(cluster: Playground, cause: str, text: str = "") -> dict[str, Any]:
         matches = (each for each in found if each["key"] == f"service/shop_web/{cause}" and text in str(each))
         return next((each for each in matches if "2 of 3 replicas" in each["summary"]), None)
 
-    return wait_for(find, f"the problem {cause}", 60)
+    return wait_for(find, f"the problem {cause}", 60, pause_s=0.5)
 
 
 def follow(cluster: Playground, found: dict[str, Any], *, ok: bool = True) -> str:
@@ -53,7 +53,7 @@ def follow(cluster: Playground, found: dict[str, Any], *, ok: bool = True) -> st
 
 
 def wait_until_well(cluster: Playground, *stack: str) -> None:
-    wait_for(lambda: cluster.orch("status", *stack, ok=False).status == 0, "all to be well", 60)
+    wait_for(lambda: cluster.orch("status", *stack, ok=False).status == 0, "all to be well", 60, pause_s=0.5)
 
 
 def test_a_crash(healthy_cluster: Playground) -> None:
@@ -167,7 +167,12 @@ def test_without_a_leader_and_without_a_manager(healthy_cluster: Playground) -> 
     if healthy_cluster.on_etcd:  # where one manager can lead for as long as etcd has a quorum
         healthy_cluster.power_off("etcd2")
         healthy_cluster.power_off("etcd3")
-    wait_for(lambda: "has no leader" in healthy_cluster.orch("status", ok=False).stdout, "the loss of the leader", 60)
+    wait_for(
+        lambda: "has no leader" in healthy_cluster.orch("status", ok=False).stdout,
+        "the loss of the leader",
+        60,
+        pause_s=0.5,
+    )
     result = healthy_cluster.orch("status", ok=False)
     assert result.status == 2
     assert "node node-3 is unreachable as a manager" in result.stdout

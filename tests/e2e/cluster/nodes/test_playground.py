@@ -41,8 +41,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
 def healthy_hosts(hosts: Playground) -> Iterator[Playground]:
     """The three nodes, healed and running after each test."""
     yield hosts
-    hosts.heal()
-    hosts.start()
+    hosts.clear_faults()
 
 
 def connection(playground: Playground, client: int, server: int) -> tuple[socket.socket, socket.socket]:

@@ -83,7 +83,7 @@ def attacker(module_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Itera
         playground.orch("team", "set", "evil", "--domain", "*.example.com")
         assert (result := attacker.orch(*deploy)).status == 0, result
         yield attacker
-    lab.remove_stacks()
+    lab.playground.remove_stacks()
 
 
 def test_another_stacks_host_cannot_be_taken(attacker: Attacker) -> None:

@@ -109,5 +109,5 @@ def test_each_option_works_in_a_file_a_flag_and_a_label(lab: Lab) -> None:
         wait_for(lambda: all(site.post(headers=SIGNED_IN).status == 403 for site in sites), "the address to be denied")
     finally:
         playground.orch("service", "rm", "flag_web", ok=False)
-        lab.remove_stacks()
+        lab.playground.remove_stacks()
         wait_for(lambda: playground.orch("secret", "rm", "route_users", ok=False).status == 0, "the secret's removal")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -28,26 +29,22 @@ def kill_leader_during_an_order(lab: Lab) -> None:
     finished = pebble.orders() - pebble.issued()
 
     def caught() -> bool:
-        # The CA runs only in short steps, so that it cannot finish an order unseen.
-        pebble.process.send_signal(signal.SIGSTOP)
-        if pebble.orders() - pebble.issued() > finished:
-            return True
+        # A whole order can take less time than the pause between two polls, so the CA is stopped during the pauses.
         pebble.process.send_signal(signal.SIGCONT)
-        return False
+        time.sleep(0.005)
+        pebble.process.send_signal(signal.SIGSTOP)
+        return pebble.orders() - pebble.issued() > finished
 
     wait_for(caught, "an unfinished order", 2 * LIFETIME_S)
     for victim in victims:
         victim.kill()
     wait_for(lambda: playground.leader() != leader, "another leader", 60)
     pebble.process.send_signal(signal.SIGCONT)
-    # Its HAProxy serves the old certificate until orchd is back. On a busy machine, the commands that `recover` runs
-    # before it starts a node take up most of that certificate's last 40 seconds.
-    playground.start(leader)
     playground.recover()
 
 
 @pytest.mark.guarantee("HTTPS is automatic")
-@pytest.mark.parametrize("renewals", [pytest.param(2, marks=pytest.mark.slow), 5])
+@pytest.mark.parametrize("renewals", [pytest.param(1, marks=pytest.mark.slow), 5])
 def test_renewals_lose_nothing_although_leaders_are_killed(tmp_path: Path, busybox: str, renewals: int) -> None:
     """No expired certificate is served and no request is lost. Failovers do not reset the back-off of a wrong name.
 

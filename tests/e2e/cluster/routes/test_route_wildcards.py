@@ -71,7 +71,7 @@ def split_horizon(trio: Playground, name_servers: int = 1) -> Iterator[tuple[Lab
             yield lab, servers
             wait_for(lambda: servers.challenges("example.com") == FOREIGN, "the records to be deleted", 60)
         finally:
-            lab.remove_stacks()
+            lab.playground.remove_stacks()
             trio.orch("domain", "rm", "--force", "example.com")
             trio.orch("cluster", "update", "--acme-eab-id", "")
 

@@ -54,7 +54,12 @@ def test_cpu_usage_makes_a_service_grow_and_shrink(lab: Lab) -> None:
     assert "Nothing would change" in playground.orch("plan", "--name", "busy", playground.file(BUSY)).stdout
     playground.deploy("busy", BUSY)
     index = playground.info().raft_index
-    wait_for(lambda: "of its CPU limit, and the target is 60%; fewer replicas would" in reason(), "a verdict", 120)
+    wait_for(
+        lambda: "of its CPU limit, and the target is 60%; fewer replicas would" in reason(),
+        "a steady load",
+        120,
+        pause_s=2,
+    )
     assert playground.info().raft_index == index
     assert {task.id for task in playground.running("busy_worker")} == {task.id for task in tasks}
     for task in sorted(tasks, key=lambda task: task.slot)[:2]:  # the others may be removed at any moment now
