@@ -5,10 +5,11 @@ import io
 import pytest
 
 from orch_manager.state.task_states import new_task
+from orch_manager.store.changes import decode_entry, encode_entry
 from orch_manager.store.errors import VersionConflict
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.store import Store
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
+from orch_proto.objects_pb2 import CHANGE_ACTION_UPDATE, NODE_STATE_DOWN, Node, Service, StoreChanges, Task
 from support.store.objects import create, encoded, no_engine, service, write
 
 
@@ -88,3 +89,64 @@ def test_the_log_and_snapshots_have_the_spec_of_each_revision_once(store: Store)
     assert stream.getvalue().count(b"x" * 1000) == 5  # the template and the label of two revisions, and web:0
     restored.restore(io.BytesIO(stream.getvalue()))()
     assert restored.all(Task) == store.all(Task)
+
+
+#: The tag of field 2000, which no object has, and the start of a value that one more byte completes.
+UNKNOWN_FIELDS = {
+    "number": b"\x80\x7d",
+    "double": b"\x81\x7d1234567",
+    "text": b"\x82\x7d\x01",
+    "float": b"\x85\x7d123",
+}
+#: Field 2001, with its value.
+OTHER_UNKNOWN_FIELD = b"\x88\x7d\x07"
+
+
+def node_with(fields: bytes) -> Node:
+    node = Node.FromString(fields)
+    node.id = "n1"
+    node.meta.SetInParent()
+    return node
+
+
+@pytest.mark.parametrize("field", UNKNOWN_FIELDS.values(), ids=UNKNOWN_FIELDS.keys())
+@pytest.mark.parametrize("is_cleared", [False, True])
+def test_a_record_replaces_a_field_that_this_version_does_not_know(
+    store: Store, field: bytes, *, is_cleared: bool
+) -> None:
+    """The field may be from a later version, or reserved. Its old values go, and other unknown fields stay."""
+    write(store, create(node_with(field + b"a" + field + b"b" + OTHER_UNKNOWN_FIELD)))
+    new_value = b"" if is_cleared else field + b"c"
+    changes = StoreChanges()
+    change = changes.changes.add(action=CHANGE_ACTION_UPDATE, cleared_fields=[2000])
+    change.object.node.CopyFrom(node_with(new_value))
+    change.object.node.meta.version_index = store.index
+    assert store.apply(store.index + 1, 1, encode_entry([changes.SerializeToString()])) == (None,)
+    expected = node_with(OTHER_UNKNOWN_FIELD + new_value)
+    assert stored(store, expected).SerializeToString() == expected.SerializeToString()
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+def test_an_update_neither_repeats_nor_revives_an_unknown_field(store: Store, *, is_discarded: bool) -> None:
+    write(store, create(node_with(OTHER_UNKNOWN_FIELD)))
+    edited = copy_of(store.all(Node)[0])
+    edited.fault = "some"
+    if is_discarded:
+        edited.DiscardUnknownFields()
+    write(store, lambda tx: tx.update(edited))
+    assert stored(store, edited).SerializeToString() == edited.SerializeToString()
+
+
+def test_a_task_may_inherit_a_field_that_this_version_does_not_know(store: Store) -> None:
+    """A field that this version does read must not be left empty, so the manager stops instead."""
+    task = task_of(store.all(Service)[0])
+
+    def apply_inheriting(number: int) -> None:
+        [changes] = decode_entry(encoded(store, create(task)))
+        changes.changes[0].inherited_fields.append(number)
+        store.apply(store.index + 1, 1, encode_entry([changes.SerializeToString()]))
+
+    with pytest.raises(ValueError, match="inherits service_name"):
+        apply_inheriting(Task.SERVICE_NAME_FIELD_NUMBER)
+    apply_inheriting(2000)
+    assert stored(store, task) == task
