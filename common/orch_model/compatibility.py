@@ -8,15 +8,13 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from orch_proto.objects_pb2 import Cluster, Node
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.version import VERSION
 from orch_support.text import first_few
 
-#: The form of the state that this version writes. A manager converts older forms, and rejects newer ones.
-SCHEMA_VERSION: Final = 2
-#: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
-SCHEMA_RELEASE: Final = "0.2.0"
+#: The previous feature release. This version upgrades its clusters, and reads its state and backups.
+PREVIOUS_RELEASE: Final = "0.2.0"
 #: The version that agents report when they connect. Increase it when their session changes.
 AGENT_PROTOCOL_VERSION: Final = 5
 #: The oldest protocol version that a leader accepts, and the release that introduced it. Change them together.
@@ -25,7 +23,6 @@ OLDEST_AGENT_RELEASE: Final = "0.2.0"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _NAMED_NODES: Final = 7
 
-PAUSED: Final = "changes are paused until the upgrade is finished"
 CLIENT_ADVICE: Final = f"this client is too old or too new: use orch {VERSION}, which the server runs"
 UPGRADE_ADVICE: Final = (
     "continue with `orch node upgrade` of the new version; "
@@ -44,32 +41,22 @@ def is_newer(version: str, than: str) -> bool:
     return version_key(version) > version_key(than)
 
 
-def schema_of(cluster: Cluster) -> int:
-    """Returns the form of a cluster's state. An empty store has nothing to convert."""
-    return cluster.schema_version or SCHEMA_VERSION
+def stopped_managers(nodes: Iterable[Node], info: ClusterInfoResponse) -> list[Node]:
+    """Returns the ready nodes whose manager cannot run until it is upgraded.
 
+    A leader of a later feature release has converted the state, and an older manager stops when it reads that.
+    """
 
-def is_converted(cluster: Cluster) -> bool:
-    """Returns whether the state has the form of this version. Until then, nothing may write that form."""
-    return schema_of(cluster) >= SCHEMA_VERSION
+    def feature_release(node: Node) -> list[int]:
+        return version_key(node.description.engine.version)[0][:2]
 
-
-def reads_schema(version: str) -> bool:
-    """Returns whether a version of orch can read converted state. An empty version cannot."""
-    return not is_newer(SCHEMA_RELEASE, version)
-
-
-def old_managers(nodes: Iterable[Node]) -> list[Node]:
-    """Returns the managers that are not known to read converted state, including those that are joining or leaving."""
-    managers = (node for node in nodes if NODE_ROLE_MANAGER in (node.role, node.spec.desired_role))
-    return [node for node in managers if not reads_schema(node.description.engine.version)]
-
-
-def pause_reason(awaited: Sequence[Node]) -> tuple[str, str]:
-    """Returns why the state is not converted and what to do about it, given the managers that are still old."""
-    if awaited:
-        return f"these managers are not upgraded yet: {with_versions(awaited)}", UPGRADE_ADVICE
-    return "the leader has not converted the state yet", "if this lasts, look for upgrade.conversion_failed in its log"
+    by_id = {node.id: node for node in nodes}
+    leader = by_id.get(info.leader_node_id)
+    if leader is None:
+        return []
+    unreachable = (by_id[each.node_id] for each in info.members if not each.reachable and each.node_id in by_id)
+    ready = (node for node in unreachable if node.status.state == NODE_STATE_READY)
+    return [node for node in ready if feature_release(node) < feature_release(leader)]
 
 
 def with_versions(nodes: Sequence[Node]) -> str:

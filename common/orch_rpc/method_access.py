@@ -64,8 +64,6 @@ class Method:
     retried: bool = False
     #: The daemon's own handler finds only a team's objects, so its members need no manager for the call.
     teams_on_worker: bool = False
-    #: This write goes on until an upgrade has converted the state. It must work on the old form, and not write the new.
-    during_upgrade: bool = False
     #: A manager with an empty store serves it. Through such calls it gets its state, or reports that it has none.
     without_state: bool = False
     #: Nodes call it on long-lived connections, which keep the certificate that they were opened with.
@@ -250,7 +248,6 @@ _ROWS: Final = (
         is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
     ),
     _read("Control/Logs", Callers.READERS, audit_wording.logs, _VIA_LEADER, Scope.CHECKED, teams_on_worker=True),
-    # Users must be able to look around during an upgrade.
     _write(
         "Control/Exec",
         Callers.DEPLOYERS,
@@ -259,7 +256,6 @@ _ROWS: Final = (
         Scope.CHECKED,
         variants=caller_categories.TASK_RELAYS,
         teams_on_worker=True,
-        during_upgrade=True,
     ),
     _write(
         "Control/SendToNode",
@@ -286,22 +282,18 @@ _ROWS: Final = (
         _HERE,
         Scope.UNOWNED,
     ),
-    # Certificates must be renewed during an upgrade too, and a manager may need replacing.
     _write(
         "CA/IssueNodeCertificate",
         Callers.ANONYMOUS | Callers.NODES,
         audit_wording.node_certificate,
         _LEADER,
-        during_upgrade=True,
     ),
     _write("CA/IssueUserCertificate", Callers.ADMINS, audit_wording.add_user, _LEADER),
     _read("CA/ListUsers", Callers.ADMINS, "list the users", _LEADER, retried=True),
-    # A stolen certificate cannot wait for an upgrade.
-    _write("CA/RemoveUser", Callers.ADMINS, "remove [user {0.user}]", _LEADER, during_upgrade=True),
+    _write("CA/RemoveUser", Callers.ADMINS, "remove [user {0.user}]", _LEADER),
     # The response contains a private key, which must not leave the host.
     _read("CA/IssueServerCertificate", Callers.LOCAL, "issue a server certificate", _HERE),
     _read("CA/PageAddress", Callers.PEOPLE, "show the address of the web page", _HERE, Scope.UNOWNED, retried=True),
-    # Users must be able to sign in and look around during an upgrade.
     _write(
         "CA/IssueSignInCode",
         Callers.PEOPLE,
@@ -309,14 +301,12 @@ _ROWS: Final = (
         _LEADER,
         Scope.UNOWNED,
         variants=caller_categories.SIGN_IN_CODES,
-        during_upgrade=True,
     ),
     # The handlers of these three also keep a user to that user's own sessions.
-    _write("CA/SignIn", Callers.PEOPLE, "sign in", _LEADER, Scope.UNOWNED, during_upgrade=True),
+    _write("CA/SignIn", Callers.PEOPLE, "sign in", _LEADER, Scope.UNOWNED),
     _read("CA/CheckSessions", Callers.PEOPLE, "check sessions of the web page", _HERE, Scope.UNOWNED, retried=True),
-    _write("CA/SignOut", Callers.PEOPLE, "sign out", _LEADER, Scope.UNOWNED, during_upgrade=True),
-    # Replacing a manager during an upgrade takes a token, and then Raft/Join.
-    _write("CA/JoinTokens", Callers.ADMINS, audit_wording.join_tokens, _LEADER, during_upgrade=True),
+    _write("CA/SignOut", Callers.PEOPLE, "sign out", _LEADER, Scope.UNOWNED),
+    _write("CA/JoinTokens", Callers.ADMINS, audit_wording.join_tokens, _LEADER),
     _write("CA/RotateRoot", Callers.ADMINS, "rotate the root CA", _LEADER),
     _read("CA/RootStatus", Callers.READERS, "show the status of the root CA", _LEADER, Scope.UNOWNED, retried=True),
     # ---- Dispatcher ----------------------------------------------------------------------------------
@@ -342,7 +332,6 @@ _ROWS: Final = (
         Callers.MANAGER,
         audit_wording.on_named_node("add {} to the managers"),
         _VIA_LEADER,
-        during_upgrade=True,
     ),
     _read("Raft/Probe", Callers.MANAGER, "check a manager's member ID", _HERE, without_state=True),
     # Audited, because it hands out the sealing key. The handler also checks the node's desired role.

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from orch_consensus.engine import StateMachine
 from orch_consensus.entries import Entry, EntryKind
-from orch_consensus.errors import ApplyFailed
+from orch_consensus.errors import ApplyFailed, StateUnsupported
 from orch_consensus.membership import SnapshotMeta
 from orch_consensus.proposals import ProposalTracker
 
@@ -54,7 +54,7 @@ class Applier:
         """Applies entries for one time slice and returns whether there were any.
 
         Raises:
-            ApplyFailed: The state machine raised an exception.
+            ApplyFailed, StateUnsupported: The state machine raised an exception.
         """
         waiting = self._waiting
         if not waiting:
@@ -71,6 +71,8 @@ class Applier:
         if entry.kind is EntryKind.COMMAND:
             try:
                 result = self._state_machine.apply(entry.index, entry.term, entry.data)
+            except StateUnsupported:
+                raise
             except Exception as error:
                 raise ApplyFailed(entry.index, error) from error
         self.index, self.term = entry.index, entry.term

@@ -242,6 +242,10 @@ class ApplyFailed(FatalError):
         )
 
 
+class StateUnsupported(FatalError):
+    """The state machine refuses a snapshot or an entry, because a version that it does not support wrote it."""
+
+
 class Removed(FatalError):
     """This member was permanently removed from the cluster."""
 

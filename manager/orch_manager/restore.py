@@ -7,13 +7,13 @@ managers become workers until they are promoted again. After the loss of all hos
 
 from __future__ import annotations
 
-import io
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from orch_consensus.engine import Member, term_after_restore
+from orch_consensus.errors import StateUnsupported
 from orch_manager import engines
 from orch_manager.backups.restored_state import pause_backups, remove_nodes
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
@@ -22,8 +22,9 @@ from orch_manager.state.autolock import current_key
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import KINDS, StoreObject
-from orch_manager.store.snapshot import read_snapshot, snapshot_writer
+from orch_manager.store.snapshot import snapshot_writer
 from orch_manager.store.tables import State
+from orch_manager.upgrade.conversion import read_converted
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, Node, VolumeCopy
@@ -51,7 +52,7 @@ class Restored:
 
 
 def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = None, only_node: str = "") -> Restored:
-    """Builds the state and identity from a backup.
+    """Builds the state and identity from a backup. A backup of the previous feature release is converted first.
 
     Args:
         backup: the state.
@@ -60,15 +61,18 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
         only_node: the name of a new node that replaces all others. Empty keeps the nodes.
 
     Raises:
-        InvalidArgument: the backup is unreadable or incomplete.
+        InvalidArgument: the backup is unreadable, incomplete, too old or too new.
         FailedPrecondition: its cluster has no certificate authority.
     """
     try:
-        _, items = read_snapshot(io.BytesIO(backup.data))
+        converted = read_converted(backup.data, now_unix_ms)
+    except StateUnsupported as error:
+        raise InvalidArgument("cannot use the backup", error.reason, error.advice) from error
     except StoreError as error:
         raise InvalidArgument(
             "cannot use the backup", str(error), "restore it with the version that created it"
         ) from error
+    items = [item for kind in KINDS for item in converted.all(kind)]
     cluster = next((item for item in items if isinstance(item, Cluster)), None)
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")

@@ -17,7 +17,6 @@ from orch_agent.daemon.bootstrap import create_trust
 from orch_consensus.engine import Member
 from orch_manager import engines
 from orch_model.access.certificate_roles import CertificateRole
-from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -58,7 +57,7 @@ class ProtocolCluster:
         authority = Authority(trust.root_ca.certificate_pem, trust.root_ca.key_pem)
         first, self.nodes, self.managers = objects.StoreChanges(), [], []
         cluster = first.changes.add(action=objects.CHANGE_ACTION_CREATE).object.cluster
-        cluster.CopyFrom(objects.Cluster(id=CLUSTER_ID, root_ca=trust.root_ca, schema_version=SCHEMA_VERSION))
+        cluster.CopyFrom(objects.Cluster(id=CLUSTER_ID, root_ca=trust.root_ca))
         cluster.spec.annotations.name = "default"
         for number in range(options.nodes + 1):
             is_manager = number < options.managers

@@ -10,7 +10,6 @@ from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.cluster_settings import cluster_problems
-from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -64,7 +63,7 @@ def initial_objects(
         spec.network.address_pools.append(defaults.ADDRESS_POOL)
     if not spec.network.subnet_prefix_length:
         spec.network.subnet_prefix_length = defaults.SUBNET_PREFIX_LENGTH
-    cluster = objects.Cluster(id=membership.cluster_id, spec=spec, schema_version=SCHEMA_VERSION, root_ca=trust.root_ca)
+    cluster = objects.Cluster(id=membership.cluster_id, spec=spec, root_ca=trust.root_ca)
     cluster.event_key = secrets.token_bytes(32)
     node = objects.Node(
         id=membership.node_id,

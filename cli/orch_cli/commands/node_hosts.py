@@ -17,15 +17,7 @@ from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
 from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_host
-from orch_cli.hosts.steps import (
-    install,
-    print_conversion,
-    refuse,
-    report,
-    settled_view,
-    wait_until_converted,
-    wait_until_ready,
-)
+from orch_cli.hosts.steps import check_conversion, install, refuse, report, settled_view, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
 from orch_model.nodes import node_role
@@ -183,7 +175,8 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster, AsyncExitStack() as logins:
         upgrade = _Upgrade(cluster, logins, own_id, skip_down=arguments.skip_down, force=arguments.force)
         plan = await upgrade.pending()
-        await print_conversion(cluster)
+        if any(map(is_manager, plan)):
+            await check_conversion(cluster)
         destinations = {own_id: ""}  # this host needs no ssh
         for name, destination in parse_pairs(arguments.ssh, "destination").items():
             ssh_command(destination)  # refuses an invalid one before any login
@@ -244,12 +237,10 @@ class _Upgrade:
             if is_manager(node):
                 await install(shell, await cluster.cluster.unlock_key())
             else:
-                await wait_until_converted(cluster)
                 await install(shell)
             await wait_until_ready(cluster, shell, node.id, version=VERSION, steady_s=_STEADY_S)
             report(shell, f"{node.description.hostname} is ready")
             refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
-        await wait_until_converted(cluster)
 
     async def _next_node(self) -> Node | None:
         # The cluster is judged again before each node: another may have failed, or become the leader.

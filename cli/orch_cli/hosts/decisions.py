@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from orch_cli.errors import CliError
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.output.units import format_size
-from orch_model.compatibility import is_converted, is_newer, old_managers
+from orch_model.compatibility import PREVIOUS_RELEASE, is_newer, stopped_managers, with_versions
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
@@ -46,9 +46,10 @@ def trouble(node: Node, info: ClusterInfoResponse) -> str:
     return ""
 
 
-def may_be_restarting(node: Node, info: ClusterInfoResponse) -> bool:
-    """Returns whether a node's manager is missing, although the node does not count as down."""
-    return node_status(node) == "ready" and bool(trouble(node, info))
+def restarting_managers(nodes: Sequence[Node], info: ClusterInfoResponse) -> list[Node]:
+    """Returns the ready nodes whose manager is missing, but may return without an upgrade."""
+    stopped = stopped_managers(nodes, info)
+    return [node for node in nodes if node_status(node) == "ready" and trouble(node, info) and node not in stopped]
 
 
 def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
@@ -153,35 +154,43 @@ def upgrade_order(nodes: Sequence[Node], info: ClusterInfoResponse, version: str
     """Returns the healthy nodes that need a version: the other managers, the leader, and then the workers.
 
     This machine's node goes first in its role, because its daemon may be older than the files that it starts from.
+    Managers that have stopped at the converted state go before all others, because that restores fault tolerance.
     """
+    stopped = stopped_managers(nodes, info)
 
     def rank(node: Node) -> tuple[object, ...]:
         is_leader = node.id == info.leader_node_id
-        return not is_manager(node), node.id != own_id, is_leader, natural_key(node.description.hostname)
+        name = natural_key(node.description.hostname)
+        return node not in stopped, not is_manager(node), node.id != own_id, is_leader, name
 
     def is_outdated(node: Node) -> bool:
         return node.description.engine.version != version and not is_newer(node.description.engine.version, version)
 
-    return sorted((node for node in nodes if is_outdated(node) and not trouble(node, info)), key=rank)
+    available = (node for node in nodes if node in stopped or not trouble(node, info))
+    return sorted(filter(is_outdated, available), key=rank)
 
 
 def upgrade_refusals(
     nodes: Sequence[Node], info: ClusterInfoResponse, version: str, *, skip_down: bool, force: bool
 ) -> Iterator[Refusal]:
     """Yields the reasons not to upgrade the next node now."""
-    awaited = set() if is_converted(info.cluster) else {node.id for node in old_managers(nodes)}
+    connected = (node for node in nodes if node.description.engine.version)
+    if too_old := [node for node in connected if is_newer(PREVIOUS_RELEASE, node.description.engine.version)]:
+        why = (
+            f"orch {version} upgrades only from {PREVIOUS_RELEASE}, and these nodes are older: {with_versions(too_old)}"
+        )
+        yield Refusal(why, f"run `orch node upgrade` of orch {PREVIOUS_RELEASE} first, or remove those nodes")
+    stopped = stopped_managers(nodes, info)
     for node in nodes:
         name = node.description.hostname
         running = node.description.engine.version
         if is_manager(node) and is_newer(running, version):
             yield Refusal(f"manager {name} runs {running}, which is newer than {version}", "use that version of orch")
         reason = trouble(node, info)
-        if reason and node.id in awaited:
-            why = f"{name} is not ready: {reason}; changes are paused while only some managers are upgraded"
-            yield Refusal(why, f"repair it, or run `orch node demote {name}` and leave it out with --skip-down")
-        elif reason and not skip_down:
+        if reason and node not in stopped and not skip_down:
             yield Refusal(f"{name} is not ready: {reason}", "repair or remove it, or leave it out with --skip-down")
-    restarts_manager = any(map(is_manager, upgrade_order(nodes, info, version)))
+    order = upgrade_order(nodes, info, version)
+    restarts_manager = bool(order) and is_manager(order[0]) and order[0] not in stopped
     # The only manager cannot be upgraded in any other way.
     has_several_managers = sum(map(is_manager, nodes)) > 1
     interrupts_quorum = restarts_manager and has_several_managers and not info.tolerates

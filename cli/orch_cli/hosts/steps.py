@@ -13,12 +13,10 @@ from typing import Final
 
 import orch
 from orch_cli.errors import CliError, note
-from orch_cli.hosts.decisions import Refusal, may_be_restarting, trouble
+from orch_cli.hosts.decisions import Refusal, restarting_managers, trouble
 from orch_cli.hosts.facts import ORCH, read_facts
 from orch_cli.hosts.installer import installer_archive
 from orch_cli.hosts.shell import RootShell, piped
-from orch_cli.output.escaping import escape_line
-from orch_model.compatibility import PAUSED, is_converted, old_managers, pause_reason
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
@@ -103,7 +101,7 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
     while True:
         nodes = await cluster.nodes.list()
         info = await cluster.cluster.info()
-        missing = ", ".join(node.description.hostname for node in nodes if may_be_restarting(node, info))
+        missing = ", ".join(node.description.hostname for node in restarting_managers(nodes, info))
         if not missing or time.monotonic() > deadline_s:
             return nodes, info
         if missing != noted:
@@ -112,41 +110,21 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
         await asyncio.sleep(_POLL_S)
 
 
-async def print_conversion(cluster: orch.Client) -> None:
-    """Prints what the conversion of the state will change. The manager's own code tries it on a backup in memory.
+async def check_conversion(cluster: orch.Client) -> None:
+    """Has this version's manager code convert a backup of the cluster in memory, which changes nothing.
 
     Raises:
         CliError: the conversion fails, as it would on the leader.
     """
-    if is_converted(await cluster.cluster.get()):
-        return
     backup = io.BytesIO()
     await cluster.cluster.backup(backup)
-    command = (*PYTHON_MODULE, "orch_manager.upgrade.preview")
-    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE)
-    output, errors = await process.communicate(backup.getvalue())
+    command = (*PYTHON_MODULE, "orch_manager.upgrade.dry_run")
+    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stderr=PIPE)
+    _, errors = await process.communicate(backup.getvalue())
     if process.returncode:
         reason = errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {process.returncode}"
-        why = f"a trial conversion of its state has failed: {reason}"
+        why = f"a dry run of the conversion of its state has failed: {reason}"
         raise CliError("cannot upgrade the cluster", why, "nothing was changed; please report this as a bug")
-    if output:
-        print("Teams replace stack prefixes, grants and policies. No task is stopped. After the upgrade:")
-        for line in output.decode().splitlines():
-            print(f"  {escape_line(line)}")
-        print("`orch status` will list what is left to do.", flush=True)
-
-
-async def wait_until_converted(cluster: orch.Client) -> None:
-    """Waits until the leader has converted the state, and takes changes again.
-
-    Raises:
-        CliError: the time limit has passed.
-    """
-    deadline_s = time.monotonic() + _SETTLE_TIMEOUT_S
-    while not is_converted(await cluster.cluster.get()):
-        if time.monotonic() > deadline_s:
-            raise CliError(PAUSED, *pause_reason(old_managers(await cluster.nodes.list())))
-        await asyncio.sleep(_POLL_S)
 
 
 async def _unreadiness(cluster: orch.Client, node_id: str, version: str) -> str:
@@ -155,6 +133,8 @@ async def _unreadiness(cluster: orch.Client, node_id: str, version: str) -> str:
         info = await cluster.cluster.info()
     except (orch.Unavailable, orch.OutcomeUnknown) as error:
         return error.why or error.what
+    if not info.leader_node_id:
+        return f"the cluster has no leader: {info.no_leader_reason}"
     if version and node.description.engine.version != version:
         return f"it has not connected with version {version}"
-    return trouble(node, info) if info.leader_node_id else "the cluster has no leader"
+    return trouble(node, info)

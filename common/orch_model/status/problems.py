@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final, get_args
 
+from orch_model.compatibility import stopped_managers
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_paused_by_failure, is_rollback, version_has_run
 from orch_model.status.backup_problems import backup_problems
@@ -149,6 +150,11 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
             f"Check its power, its network and orchd. If it is gone for good, run {removal}, "
             "which says what to do about its data."
         )
+    elif is_lost_manager and node in stopped_managers(snapshot.nodes.values(), snapshot.info):
+        summary = "cannot work as a manager until it is upgraded"
+        cause = f"it runs orch {node.description.engine.version}, which cannot read the converted state"
+        advice = "Its tasks keep running. Continue the upgrade from a manager that has the new version."
+        command = "orch node upgrade"
     elif is_lost_manager:
         summary = "is unreachable as a manager"
         cause = f"its manager does not answer at {node.manager.address}"

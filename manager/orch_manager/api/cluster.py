@@ -207,7 +207,7 @@ class ClusterApi:
                 match_index=item.match if status.datastore is None else 0,
                 hostname=node.description.hostname if node is not None else "",
             )
-            if item.is_leader:
+            if item.is_leader and not self._leader.is_postponed:
                 response.leader_node_id = member.node_id
         if not response.leader_node_id:
             # At least 1, because 0 would mean that there is a leader.

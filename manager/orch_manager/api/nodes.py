@@ -15,7 +15,7 @@ from orch_manager.state.node_names import check_node_name, set_node_message
 from orch_manager.state.queries import should_be_manager
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.converter import check_manager_version
+from orch_manager.upgrade.checks import check_manager_version
 from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NodeRole
@@ -60,7 +60,7 @@ class NodeRules:
         version = node.description.engine.version
         is_promoted = spec.desired_role == NodeRole.NODE_ROLE_MANAGER and not should_be_manager(node)
         if is_promoted and version:
-            check_manager_version(reader, version, what)
+            check_manager_version(version, what)
         if spec.desired_role == NodeRole.NODE_ROLE_WORKER and should_be_manager(node):
             reason = self._roles.removal_problem(reader, node.id)
             if reason:

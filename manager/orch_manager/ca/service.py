@@ -18,7 +18,7 @@ from orch_manager.state.volume_copies import node_name, pass_on
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.converter import check_manager_version
+from orch_manager.upgrade.checks import check_manager_version
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.nodes import manager_addresses
 from orch_proto import ca_pb2 as ca
@@ -219,7 +219,7 @@ class CAService(PageSessionService, CAServicer):
         if known is not None and not known.awaits_rejoin:
             return transaction.edit(Node, known.id)
         if role == NodeRole.NODE_ROLE_MANAGER:
-            check_manager_version(transaction, request.version, "cannot let the node join as a manager")
+            check_manager_version(request.version, "cannot let the node join as a manager")
         node = Node(id=self._ids.new(), role=role)
         if request.hostname:
             _replace_namesake(transaction, node, request.hostname)

@@ -39,18 +39,31 @@ class LeaderTracker:
         self._status = engine.status
         self._clock = clock
         self._is_local = False
+        self._postponement: tuple[str, str] | None = None
         self._lost_at_s: float | None = clock.monotonic_s()
         self._changed = asyncio.Event()
 
     def changed(self, *, is_local: bool) -> None:
         """Records a leader change, or that this manager has started or stopped its leader services."""
         self._is_local = is_local
+        self._postponement = None
         if is_local or self._status().leader_id is not None:
             self._lost_at_s = None
         elif self._lost_at_s is None:
             self._lost_at_s = self._clock.monotonic_s()
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
+
+    def postpone(self, reason: str, advice: str) -> None:
+        """Records why this manager is elected but does not start its leader services, until the next change."""
+        self._postponement = (reason, advice)
+        if self._lost_at_s is None:
+            self._lost_at_s = self._clock.monotonic_s()
+
+    @property
+    def is_postponed(self) -> bool:
+        """Whether this manager is elected, but the cluster still has no working leader."""
+        return self._postponement is not None and self._status().role is Role.LEADER
 
     @property
     def is_local(self) -> bool:
@@ -122,6 +135,8 @@ class LeaderTracker:
         status = self._status()
         if status.problem is not None:
             return explain(status.problem, caller)
+        if self._postponement is not None:
+            return self._postponement
         return self._engine.quorum.no_leader(sum(member.suffrage is Suffrage.VOTER for member in status.members))
 
     def no_leader_error(self, what: str, caller: Caller, last_failure: str = "") -> Unavailable:

@@ -51,7 +51,7 @@ class MembershipChanger:
             finally:
                 self.on_attempt()
 
-    async def transfer_leadership(self, *, excluded: Collection[str] = ()) -> bool:
+    async def transfer_leadership(self, excluded: Collection[str] = ()) -> bool:
         """Transfers leadership to the most up-to-date voter. Returns False on a follower or without a candidate.
 
         Args:

@@ -17,7 +17,7 @@ from orch_manager.members.roles import Roles
 from orch_manager.state.autolock import current_key
 from orch_manager.state.queries import should_be_manager
 from orch_manager.store.store import Store
-from orch_manager.upgrade.converter import check_manager_version
+from orch_manager.upgrade.checks import check_manager_version
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Cluster, Node
@@ -121,7 +121,7 @@ class MembershipHandler(RaftServicer):
         node = self._store.get(Node, request.node_id)
         if not should_be_manager(node):
             raise FailedPrecondition(what, "its desired role is not manager", f"orch node promote {request.node_id}")
-        check_manager_version(self._store, request.version, what)
+        check_manager_version(request.version, what)
         address = _reachable_address(request.address, context, what)
         member = Member(request.raft_id, request.node_id, str(address), Suffrage.LEARNER)
         with translate_errors(what):

@@ -20,9 +20,15 @@ _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 class Health:
-    """The health servicer, which reflects whether a leader is known."""
+    """The health servicer, which reflects whether a leader is known.
 
-    def __init__(self, leader: LeaderTracker) -> None:
+    Args:
+        leader: tracks the current leader.
+        schema_service: a further name to report as SERVING, by which other managers recognise an upgraded manager.
+    """
+
+    def __init__(self, leader: LeaderTracker, schema_service: str) -> None:
+        self._schema_service = schema_service
         self._leader = leader
         self._servicer = health_aio.HealthServicer()
 
@@ -33,6 +39,7 @@ class Health:
     async def follow(self) -> None:
         """Keeps the health status up to date until cancelled."""
         await self._servicer.set("", _SERVING)
+        await self._servicer.set(self._schema_service, _SERVING)
         while True:
             known = self._leader.locate() is not None
             await self._servicer.set(CONTROL, _SERVING if known else _NOT_SERVING)

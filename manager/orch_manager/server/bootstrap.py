@@ -11,6 +11,7 @@ from orch_consensus.errors import EngineStopped, ProposalError
 from orch_manager.store.schema import unwrap
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_manager.upgrade.checks import stamp
 from orch_proto.objects_pb2 import ChangeAction, Cluster, StoreChanges
 from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
@@ -45,7 +46,10 @@ async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
         if transaction.all(Cluster):
             return False
         for change in changes.changes:
-            transaction.create(unwrap(change.object))
+            item = unwrap(change.object)
+            if isinstance(item, Cluster):
+                stamp(item)
+            transaction.create(item)
         return True
 
     while not store.all(Cluster):

@@ -78,8 +78,9 @@ from orch_manager.standbys.failovers import AutomaticFailovers
 from orch_manager.standbys.runner import StandbyParts, keep_standbys
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
-from orch_manager.upgrade.converter import Converter
+from orch_manager.upgrade.checks import check_schema
 from orch_manager.upgrade.gate import UpgradeGate
+from orch_manager.upgrade.takeover import Takeover
 from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
@@ -163,6 +164,7 @@ class Manager:
             lambda machine: ReplaceableEngine(make_engine(machine, observer)),
             clock_unix_ms=self._clock.unix_ms,
             author=requesting_user,
+            check_schema=check_schema,
         )
 
         def open_engine(unlock_key: bytes | None) -> ConsensusEngine:
@@ -177,10 +179,17 @@ class Manager:
         )
         self.registry = SessionRegistry(self.store, clock=self._clock, ids=self._ids)
         self.leader = LeaderTracker(self.store.engine, clock=self._clock)
-        self._health = Health(self.leader)
         self._changes = MembershipChanger(self.store.engine)
         self._roles = Roles(self.store.engine)
         reconciler = MembershipReconciler(self.store, self._changes, self._roles)
+        self._takeover = Takeover(
+            self.store,
+            self.leader,
+            options.identity,
+            reconcile_members=reconciler.reconcile_members,
+            transfer_leadership=self._changes.transfer_leadership,
+        )
+        self._health = Health(self.leader, self._takeover.health_service_name)
         calls = NodeCallClient(self.registry)
         self._certificates = CertificateCheck(self.store, self._clock)
         broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
@@ -206,7 +215,6 @@ class Manager:
         events = EventReader(self.store, self.events, self._clock, options.node_id)
         self.notifier = Notifier(self.store, cluster.leader_view, events, self.metrics, self._clock)
         self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
-        self._converter = Converter(self.store, options.node_id)
         stacks = StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids)
         backup_steps = BackupSteps(self.store, broker, options.node_id)
         backup_operations = BackupOperations(
@@ -227,7 +235,6 @@ class Manager:
             ids=self._ids,
             extra_services={
                 "managers": reconciler.run,
-                "upgrade": self._converter.run,
                 "volume-holds": transfers.holds.release_abandoned,
                 "volume-conversions": transfers.conversions.run,
                 "volume-inventory": inventory.run,
@@ -306,7 +313,7 @@ class Manager:
 
     def _servers(self) -> Listeners:
         identity = self._options.identity
-        interceptors: list[object] = [Authorization(self.policy()), UpgradeGate(self.store, self._converter)]
+        interceptors: list[object] = [Authorization(self.policy()), UpgradeGate(self.store)]
         if self._channels is not None:
             forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
             leader_check = LeaderCheck(self.store.engine.status, self.store.read_barrier)
@@ -437,7 +444,7 @@ class Manager:
             self.metrics.export_own_log(enabled=self.store.engine.status().datastore is None)
             self.leader.changed(is_local=False)
             await self.leader_services.stop()
-            if change.is_leader:
+            if change.is_leader and await self._takeover.prepare(change.term):
                 _log.info("leader.started", term=change.term)
                 self.leader_services.start()
                 self.leader.changed(is_local=True)

@@ -14,6 +14,24 @@ from orch_manager.store.transaction import Transaction
 from orch_proto.defaults import TRANSACTION_BYTES
 
 
+def finish_transaction(transaction: Transaction, *, reason: str, author: str) -> bytes:
+    """Completes a transaction and returns its serialised changes, which are empty if it has only read.
+
+    Raises:
+        TransactionTooLarge: the changes exceed the size limit.
+    """
+    settle_guards(transaction)
+    changes = transaction.changes
+    if not changes.changes:
+        return b""
+    changes.reason, changes.author = reason, author
+    changes.proposed_at_unix_ms = transaction.now_unix_ms
+    data = changes.SerializeToString()
+    if FRAME_BYTES + len(data) > TRANSACTION_BYTES:
+        raise TransactionTooLarge(FRAME_BYTES + len(data), TRANSACTION_BYTES)
+    return data
+
+
 @dataclass(slots=True, eq=False)
 class Update:
     """A queued write function and its eventual result."""
@@ -35,16 +53,7 @@ class Update:
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError("a function given to the store must not be async")
-        settle_guards(transaction)
-        changes = transaction.changes
-        if not changes.changes:
-            return result, b""
-        changes.reason, changes.author = self.reason, self.author
-        changes.proposed_at_unix_ms = transaction.now_unix_ms
-        data = changes.SerializeToString()
-        if FRAME_BYTES + len(data) > TRANSACTION_BYTES:
-            raise TransactionTooLarge(FRAME_BYTES + len(data), TRANSACTION_BYTES)
-        return result, data
+        return result, finish_transaction(transaction, reason=self.reason, author=self.author)
 
     def resolve(self, result: Any, error: BaseException | None) -> None:
         """Gives the caller the error, if there is one, or else the result."""

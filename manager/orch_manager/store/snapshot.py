@@ -1,6 +1,6 @@
 """The store's snapshot format: a StoreSnapshotHeader and then every object, each with a four-byte length prefix.
 
-In a converted state, tasks come last and are records as in the log, without what they share with their services.
+Tasks come last and are records as in the log, without what they share with their services.
 """
 
 import struct
@@ -10,10 +10,10 @@ from typing import BinaryIO
 from google.protobuf.message import DecodeError
 
 from orch_manager.store import records
+from orch_manager.store.changes import SchemaCheck, accept_any_schema
 from orch_manager.store.errors import SnapshotUnreadable
 from orch_manager.store.schema import KINDS, StoreObject, copy_of, unwrap, wrap
 from orch_manager.store.tables import State, cluster_of
-from orch_model.compatibility import SCHEMA_VERSION, schema_of
 from orch_proto.defaults import TRANSACTION_BYTES
 from orch_proto.objects_pb2 import Object, Service, StoreChange, StoreSnapshotHeader, Task
 
@@ -35,7 +35,7 @@ def snapshot_writer(
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(
-            schema_version=schema_of(cluster),
+            schema_version=cluster.schema_version,
             applied_index=applied_index,
             object_count=len(items),
             task_record_count=len(tasks),
@@ -54,18 +54,18 @@ def snapshot_writer(
     return write
 
 
-def read_snapshot(stream: BinaryIO) -> tuple[StoreSnapshotHeader, Sequence[StoreObject]]:
+def read_snapshot(
+    stream: BinaryIO, check_schema: SchemaCheck = accept_any_schema
+) -> tuple[StoreSnapshotHeader, Sequence[StoreObject]]:
     """Reads the header and objects of a snapshot.
 
     Raises:
         SnapshotUnreadable: it is incomplete or was written by a newer version.
+        StateUnsupported: `check_schema` has refused it.
     """
     try:
         header = StoreSnapshotHeader.FromString(_take(stream))
-        if header.schema_version > SCHEMA_VERSION:
-            raise SnapshotUnreadable(
-                f"it has schema version {header.schema_version}, but this version of orch reads {SCHEMA_VERSION}"
-            )
+        check_schema(header.schema_version)
         items = [unwrap(Object.FromString(_take(stream))) for _ in range(header.object_count)]
         services = _services(items)
         items += [_decode_task(_take(stream), services) for _ in range(header.task_record_count)]

@@ -1,1 +1,4 @@
-"""Upgrades: converts the state of an earlier release, and pauses changes until that is done."""
+"""Upgrades from the previous feature release. Only this package knows schema versions and the old form of the state.
+
+See docs/decisions/0109-one-form-of-the-state.md.
+"""

@@ -1,4 +1,4 @@
-"""Pauses changes through the API until the state is converted, so that no handler asks which form is stored."""
+"""Keeps this manager's handlers from running on the old form of the state. Forwarded calls are not affected."""
 
 from __future__ import annotations
 
@@ -11,52 +11,45 @@ from typing import Any, Final
 import grpc
 
 from orch_manager.store.store import Store
-from orch_manager.store.tables import cluster_of
-from orch_manager.upgrade.converter import Converter
-from orch_model.compatibility import PAUSED, is_converted, pause_reason
-from orch_model.nodes import READ_ONLY_CALLS
+from orch_manager.upgrade.versions import has_old_form
 from orch_proto import defaults
-from orch_proto.control_pb2 import CallNodesRequest, RemoveRequest, UpdateRequest
 from orch_proto.objects_pb2 import Cluster
-from orch_proto.specs_pb2 import ClusterSpec
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
 from orch_rpc.authorization import wait_for_first_request
-from orch_rpc.errors import FailedPrecondition
-from orch_rpc.method_access import ServedBy, method_at
+from orch_rpc.errors import Unavailable
+from orch_rpc.method_access import method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
 _CONVERSION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
-
-
-def is_paused(path: str, request: object, cluster: Cluster) -> bool:
-    """Returns whether a call must wait for the conversion. A new write does, unless its row has `during_upgrade`."""
-    method = method_at(path)
-    is_leader_write = method.writes and method.served_by is not ServedBy.HERE
-    if not is_leader_write or method.during_upgrade:
-        return False
-    if isinstance(request, CallNodesRequest):
-        return request.call.WhichOneof("call") not in READ_ONLY_CALLS
-    if isinstance(request, UpdateRequest) and request.kind == OBJECT_KIND_CLUSTER:
-        # A slow node may need a longer heartbeat period for its upgrade.
-        return _without_heartbeat(request.spec.cluster) != _without_heartbeat(cluster.spec)
-    if isinstance(request, UpdateRequest | RemoveRequest):
-        return request.kind != OBJECT_KIND_NODE
-    return True
-
-
-def _without_heartbeat(spec: ClusterSpec) -> ClusterSpec:
-    rest = ClusterSpec()
-    rest.CopyFrom(spec)
-    rest.dispatcher.heartbeat_period_ms = 0
-    return rest
+#: The methods that are served on the old form, besides those that need no state. None of them writes to the store.
+SERVED_ON_OLD_FORM: Final = frozenset(
+    (
+        # `orch node upgrade` and `orch status` usually run on the first manager that was upgraded.
+        "Control/Get",
+        "Control/List",
+        "Control/Events",
+        "Control/Backup",
+        "Control/GetUnlockKey",
+        # A client follows the change that the old leader has accepted, and that leader waits for a new unlock key.
+        "Control/Watch",
+        "Control/WaitSealed",
+        # The gateway keeps serving the web UI, and the Docker API from which proxies read their routes.
+        "Control/ObjectEvents",
+        "CA/IssueServerCertificate",
+        "CA/PageAddress",
+        "CA/CheckSessions",
+        # Nodes find the leader, and a lost manager can be replaced.
+        "Dispatcher/Attach",
+        "CA/GetRootCertificate",
+        "Raft/GetDatastore",
+    )
+)
 
 
 class UpgradeGate(Interceptor):
-    """The interceptor that refuses paused calls. It runs after forwarding and authorisation."""
+    """The interceptor that makes calls wait briefly for the conversion. It runs after forwarding and authorisation."""
 
-    def __init__(self, store: Store, converter: Converter) -> None:
+    def __init__(self, store: Store) -> None:
         self._store = store
-        self._converter = converter
 
     async def intercept_service(
         self,
@@ -65,16 +58,22 @@ class UpgradeGate(Interceptor):
     ) -> Any:
         """Returns the handler that serves the call."""
         handler = await continuation(handler_call_details)
-        if handler is None or is_converted(cluster_of(self._store)):
+        if handler is None or not has_old_form(self._store):
+            return handler
+        method = method_at(str(handler_call_details.method))
+        if method.without_state or method.name in SERVED_ON_OLD_FORM:
             return handler
 
         async def admit(request: Any) -> None:
-            if is_paused(str(handler_call_details.method), request, cluster_of(self._store)):
-                refusal = await self._refusal()
-                if refusal is not None:
-                    if handler.request_streaming:
-                        await wait_for_first_request(request)
-                    raise refusal
+            if await self._wait_for_conversion():
+                return
+            if handler.request_streaming:
+                await wait_for_first_request(request)
+            raise Unavailable(
+                "this manager cannot serve the request during the upgrade",
+                "the state is converted only when the last manager is upgraded; nothing was changed",
+                "finish the upgrade with `orch node upgrade`, or use a manager that is not upgraded yet",
+            )
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             async def single(request: Any, context: Any) -> Any:
@@ -91,12 +90,10 @@ class UpgradeGate(Interceptor):
 
         return with_behaviour(handler, wrap)
 
-    async def _refusal(self) -> FailedPrecondition | None:
-        """Returns why changes are paused, if they still are after a short wait for a conversion that is due."""
+    async def _wait_for_conversion(self) -> bool:
+        """Returns whether the state has been converted within a few seconds."""
         with closing(self._store.signal(Cluster)) as signal, suppress(TimeoutError):
             async with asyncio.timeout(_CONVERSION_WAIT_S):
-                while not is_converted(cluster_of(self._store)) and not self._converter.awaited_managers(self._store):
+                while has_old_form(self._store):
                     await signal.wait()
-        if is_converted(cluster_of(self._store)):
-            return None
-        return FailedPrecondition(PAUSED, *pause_reason(self._converter.awaited_managers(self._store)))
+        return not has_old_form(self._store)

@@ -22,7 +22,7 @@ import grpc.aio
 from orch_agent.daemon.bootstrap import create_trust
 from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import Reading, UsageHistory
-from orch_model.compatibility import AGENT_PROTOCOL_VERSION, SCHEMA_VERSION
+from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as wire
 from orch_proto import objects_pb2 as objects
@@ -179,7 +179,7 @@ class SimulatedCluster:
         IdentityStore(directory).save(trust.identity)
         authority, first = Authority(trust.root_ca.certificate_pem, trust.root_ca.key_pem), objects.StoreChanges()
         cluster = first.changes.add(action=objects.CHANGE_ACTION_CREATE).object.cluster
-        cluster.CopyFrom(objects.Cluster(id="cluster", root_ca=trust.root_ca, schema_version=SCHEMA_VERSION))
+        cluster.CopyFrom(objects.Cluster(id="cluster", root_ca=trust.root_ca))
         cluster.spec.annotations.name = "default"
         for number, node_id in enumerate(ids):
             identity, role = trust.identity, specs.NODE_ROLE_WORKER if number else specs.NODE_ROLE_MANAGER

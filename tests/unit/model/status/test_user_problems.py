@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from orch_manager.ca.users import expiring_users, forget_expired, remove_user
 from orch_manager.state.queries import redacted
-from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.control_pb2 import ClusterInfoResponse
@@ -13,7 +12,7 @@ from support.status.snapshots import MINUTE, NOW, only
 
 
 def _cluster() -> Cluster:
-    cluster = Cluster(schema_version=SCHEMA_VERSION)
+    cluster = Cluster()
     user = cluster.users.add(name="shop-ci", role="deploy", team="shop")
     user.certificates.add(serial="1", not_after_unix_ms=NOW + 60 * MINUTE, lifetime_ms=60 * MINUTE)
     return cluster

@@ -1,0 +1,166 @@
+"""What a manager does when it wins an election while the state has the old form.
+
+It never runs the leader's services on that form. It transfers the leadership to an old manager if it can, so that an
+interrupted upgrade costs no fault tolerance. Otherwise it converts the state, which stops every old manager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from enum import Enum, auto
+from typing import Final
+
+import grpc
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
+
+from orch_consensus.engine import Member, Role, Suffrage
+from orch_consensus.errors import MembershipError, ProposalError
+from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.store.store import Store
+from orch_manager.upgrade.conversion import convert
+from orch_manager.upgrade.versions import has_old_form, schema_service_name
+from orch_model.compatibility import PREVIOUS_RELEASE
+from orch_proto import defaults
+from orch_rpc.identity import IdentitySource
+from orch_rpc.tls import manager_channel
+from orch_support import loggers
+
+_log = loggers.get("upgrade")
+_PROBE_TIMEOUT_S: Final = defaults.MANAGER_PROBE_TIMEOUT_MS / 1000
+#: How long old managers get to take over. No volume lease is renewed meanwhile, so it is a small part of a lease.
+_TRANSFER_LIMIT_S: Final = defaults.LEASE_MS / 1000 / 6
+_RETRY_S: Final = 0.2
+_RETRY_AFTER_FAILURE_S: Final = 2.0
+
+
+class Voter(Enum):
+    """What a voting manager answers when it is asked for its version."""
+
+    OLD = auto()
+    NEW = auto()
+    #: It does not answer, or it is shutting down.
+    ABSENT = auto()
+
+
+class Action(Enum):
+    """What the elected manager does next."""
+
+    TRANSFER = auto()
+    CONVERT = auto()
+    WAIT = auto()
+
+
+def next_action(voters: Collection[Voter], quorum: int, *, is_transfer_overdue: bool) -> Action:
+    """Decides what a manager does that was elected while the state has the old form.
+
+    Args:
+        voters: all voting managers, including this one.
+        quorum: how many managers the cluster needs. After the conversion, only new managers count.
+        is_transfer_overdue: whether the old managers have had their time to take over.
+    """
+    can_convert = sum(voter is Voter.NEW for voter in voters) >= quorum
+    if can_convert and is_transfer_overdue:
+        return Action.CONVERT
+    if Voter.OLD in voters:
+        return Action.TRANSFER
+    return Action.CONVERT if can_convert else Action.WAIT
+
+
+class Takeover:
+    """Runs between winning an election and starting the leader's services.
+
+    Args:
+        store: the cluster state and its consensus engine.
+        leader: tells callers why no leader is working meanwhile.
+        identity: the certificate for calls to other managers, or None for a standalone manager.
+        reconcile_members: completes promotions and demotions in the consensus engine. It writes no stored object.
+        transfer_leadership: transfers the leadership to a voter whose node ID is not among those given.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        leader: LeaderTracker,
+        identity: IdentitySource | None,
+        *,
+        reconcile_members: Callable[[], Awaitable[None]],
+        transfer_leadership: Callable[[Collection[str]], Awaitable[bool]],
+    ) -> None:
+        self._store = store
+        self._leader = leader
+        self._identity = identity
+        self._reconcile_members = reconcile_members
+        self._transfer_leadership = transfer_leadership
+        #: The name that this manager's health service must report, so that other managers count it as new.
+        self.health_service_name = schema_service_name()
+
+    async def prepare(self, term: int) -> bool:
+        """Returns True once the state has this version's form, or False if the leadership of `term` ends first."""
+        if not has_old_form(self._store):
+            return True
+        self._leader.postpone(
+            "an upgrade is in progress, and the elected manager has not converted the state yet",
+            "try again soon; if this lasts, start and unlock all managers",
+        )
+        loop = asyncio.get_running_loop()
+        overdue_at_s = loop.time() + _TRANSFER_LIMIT_S
+        while self._is_leader_in(term):
+            if not has_old_form(self._store):
+                return True
+            try:
+                await self._attempt(term, is_transfer_overdue=loop.time() > overdue_at_s)
+            except (MembershipError, ProposalError) as error:
+                _log.warning("upgrade.retrying", reason=error)
+            except Exception as error:  # This manager must keep voting and serving backups, whatever a step raises.
+                _log.exception("upgrade.conversion_failed", error)
+                self._leader.postpone(
+                    f"the elected manager has failed to convert the state of orch {PREVIOUS_RELEASE}",
+                    "report upgrade.conversion_failed in its log as a bug; the state is unchanged, so you can run "
+                    f"`orch cluster backup` and restore that backup with orch {PREVIOUS_RELEASE}",
+                )
+                await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
+            if self._is_leader_in(term) and has_old_form(self._store):
+                await asyncio.sleep(_RETRY_S)
+        return False
+
+    def _is_leader_in(self, term: int) -> bool:
+        status = self._store.engine.status()
+        return status.role is Role.LEADER and status.term == term
+
+    async def _attempt(self, term: int, *, is_transfer_overdue: bool) -> None:
+        # A demoted leader leaves its own removal to its successor, and would hand the leadership back for ever.
+        await self._reconcile_members()
+        engine = self._store.engine
+        members = [member for member in engine.members if member.suffrage is Suffrage.VOTER]
+        voters = await asyncio.gather(*map(self._ask, members))
+        if not self._is_leader_in(term):
+            return
+        action = next_action(voters, engine.quorum.needed(len(voters)), is_transfer_overdue=is_transfer_overdue)
+        if action is Action.TRANSFER:
+            excluded = [each.node_id for each, voter in zip(members, voters, strict=True) if voter is not Voter.OLD]
+            if await self._transfer_leadership(excluded):
+                _log.info("upgrade.leadership_returned")
+        elif action is Action.CONVERT:
+            await self._store.update(convert, reason="upgrade", in_thread=True, starts_batch=True)
+            _log.info("upgrade.converted")
+
+    async def _ask(self, member: Member) -> Voter:
+        """Asks a manager's health service, because the stored node versions are stale while no dispatcher runs."""
+        if member.raft_id == self._store.engine.status().member_id:
+            return Voter.NEW
+        if self._identity is None:
+            return Voter.ABSENT
+        # A shared connection may still be backing off from a manager that has returned.
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        async with manager_channel(member.address, self._identity.current(), options) as channel:
+            check = HealthStub(channel).Check
+            try:
+                health = await check(HealthCheckRequest(), timeout=_PROBE_TIMEOUT_S)
+                if health.status != HealthCheckResponse.SERVING:
+                    return Voter.ABSENT
+                await check(HealthCheckRequest(service=self.health_service_name), timeout=_PROBE_TIMEOUT_S)
+            except grpc.aio.AioRpcError as error:
+                return Voter.OLD if error.code() is grpc.StatusCode.NOT_FOUND else Voter.ABSENT
+        return Voter.NEW

@@ -1,0 +1,23 @@
+"""The schema versions, which number the forms of the stored state. Other packages must not import this module."""
+
+from typing import Final
+
+from orch_manager.store.tables import StoreReader, cluster_of
+
+#: The form that this version works on. The previous feature release wrote the form before it.
+SCHEMA_VERSION: Final = 3
+#: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
+SCHEMA_RELEASE: Final = "0.3.0.dev0"
+#: The oldest form that the store can load. It does not rise with `SCHEMA_VERSION`, because the snapshot and the log of
+#: a quiet cluster may begin several conversions ago.
+OLDEST_LOADABLE_SCHEMA: Final = 2
+
+
+def has_old_form(reader: StoreReader) -> bool:
+    """Returns whether the state still has to be converted. An empty store has nothing to convert."""
+    return 0 < cluster_of(reader).schema_version < SCHEMA_VERSION
+
+
+def schema_service_name() -> str:
+    """Returns the name under which a manager's health service reports that the manager reads this version's form."""
+    return f"orch.schema.{SCHEMA_VERSION}"
