@@ -25,9 +25,7 @@ from compatibility.fixtures import (
     losses,
     read_history,
 )
-from orch_cli.hosts.steps import wait_until_converted
 from orch_consensus.engine import Observer
-from orch_consensus.errors import ApplyFailed
 from orch_etcd import directory as etcd_directory
 from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
@@ -38,11 +36,9 @@ from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS
 from orch_manager.store.store import Store
-from orch_manager.store.transaction import Transaction
-from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto.control_pb2 import CHANGE_KIND_NONE
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Secret
+from orch_proto.objects_pb2 import Secret
 from orch_proto.version import VERSION
 from orch_rpc.backups import read_backup
 from orch_rpc.certificates import is_issued_by
@@ -131,6 +127,7 @@ def test_backup(release: Release, tmp_path: Path) -> None:
     clusters = deepcopy(release.expected["objects"]["Cluster"])
     tokens = restored.cluster.root_ca.join_tokens
     clusters[restored.cluster.id]["root_ca"]["join_tokens"] = {"worker": tokens.worker, "manager": tokens.manager}
+    del clusters[restored.cluster.id]["meta"], clusters[restored.cluster.id]["schema_version"]  # it was converted
     # A volume may have moved back since the backup, so a restore must keep its old copies.
     copies = json.loads(json.dumps(release.expected["objects"]["VolumeCopy"]).replace("_SUPERSEDED", "_DIVERGED"))
     changed = {"Node": nodes, "Cluster": clusters, "VolumeCopy": copies}
@@ -166,7 +163,6 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
             while not running.done() and not is_listening(run_dir / "manager.sock"):
                 await asyncio.wait([running], timeout=0.01)
             async with orch.connect(f"unix://{run_dir}/manager.sock") as client:
-                await wait_until_converted(client)
                 if source == "directory":
                     assert all(release.expected["history"].values())
                     assert not list(losses(release.expected["history"], await read_history(client)))
@@ -179,21 +175,3 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
 
     with tempfile.TemporaryDirectory(dir="/tmp") as run_dir:  # The path of a socket must be short.
         asyncio.run(scenario(Path(run_dir)))
-
-
-def test_a_newer_schema_stops_the_manager(release: Release, tmp_path: Path) -> None:
-    """A later version can keep this one from misreading its state, even before the next snapshot."""
-
-    def upgrade(transaction: Transaction) -> None:
-        cluster = transaction.edit(Cluster, transaction.all(Cluster)[0].id)
-        cluster.schema_version = SCHEMA_VERSION + 1
-        transaction.update(cluster)
-
-    async def scenario(directory: Path) -> None:
-        async with running_store(release, directory) as store:
-            await asyncio.gather(store.update(upgrade, reason="test"), return_exceptions=True)
-        with pytest.raises(ApplyFailed, match=f"schema version {SCHEMA_VERSION + 1}.*install that version"):
-            async with running_store(release, directory):
-                pass
-
-    asyncio.run(scenario(release.unpack("node-1", tmp_path) / "state/manager"))

@@ -176,10 +176,12 @@ def upgrade_refusals(
     """Yields the reasons not to upgrade the next node now."""
     connected = (node for node in nodes if node.description.engine.version)
     if too_old := [node for node in connected if is_newer(PREVIOUS_RELEASE, node.description.engine.version)]:
-        why = (
-            f"orch {version} upgrades only from {PREVIOUS_RELEASE}, and these nodes are older: {with_versions(too_old)}"
+        why = f"these nodes are older than {PREVIOUS_RELEASE}: {with_versions(too_old)}"
+        advice = (
+            f"upgrade them with orch {PREVIOUS_RELEASE} first, or remove them; "
+            f"if orch 0.1.0 created the cluster, then take a backup and restore it with orch {version}"
         )
-        yield Refusal(why, f"run `orch node upgrade` of orch {PREVIOUS_RELEASE} first, or remove those nodes")
+        yield Refusal(why, advice)
     stopped = stopped_managers(nodes, info)
     for node in nodes:
         name = node.description.hostname

@@ -150,18 +150,8 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
             f"Check its power, its network and orchd. If it is gone for good, run {removal}, "
             "which says what to do about its data."
         )
-    elif is_lost_manager and node in stopped_managers(snapshot.nodes.values(), snapshot.info):
-        summary = "cannot work as a manager until it is upgraded"
-        cause = f"it runs orch {node.description.engine.version}, which cannot read the converted state"
-        advice = "Its tasks keep running. Continue the upgrade from a manager that has the new version."
-        command = "orch node upgrade"
     elif is_lost_manager:
-        summary = "is unreachable as a manager"
-        cause = f"its manager does not answer at {node.manager.address}"
-        advice = "Check its power, its network and orchd."
-        command = "orch cluster info"
-        if snapshot.info.cluster.spec.autolock:
-            advice += " After a restart, run `orch cluster unlock` on it."
+        summary, cause, advice, command = _lost_manager(snapshot, node)
     elif node.status.restored:
         summary = "has not connected since the restore"
         cause = "its state and that of its tasks come from the backup"
@@ -188,6 +178,19 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         repair=repair,
         caused_by=caused_by,
     )
+
+
+def _lost_manager(snapshot: Snapshot, node: Node) -> tuple[str, str, str, str]:
+    """Returns the summary, cause, advice and command for a node that is up, but whose manager is unreachable."""
+    if node in stopped_managers(snapshot.nodes.values(), snapshot.info):
+        cause = f"it runs orch {node.description.engine.version}, which cannot read the converted state"
+        advice = "Its tasks keep running. Continue the upgrade from a manager that has the new version."
+        return "cannot work as a manager until it is upgraded", cause, advice, "orch node upgrade"
+    cause = f"its manager does not answer at {node.manager.address}"
+    advice = "Check its power, its network and orchd."
+    if snapshot.info.cluster.spec.autolock:
+        advice += " After a restart, run `orch cluster unlock` on it."
+    return "is unreachable as a manager", cause, advice, "orch cluster info"
 
 
 def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:

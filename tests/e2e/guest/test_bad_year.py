@@ -81,7 +81,7 @@ class Year:
             host.run(f"ssh-keyscan {addresses} >.ssh/known_hosts")
 
     def upgrade(self) -> None:
-        """The new installer brings the programs that backups and standbys need."""
+        """This upgrade converts the state."""
         self._first.check_out()
         self._upgrade_to(VERSION)
 

@@ -1,4 +1,4 @@
-"""Hosts with orch 0.1.0 from Git's history, which `orch node upgrade` can upgrade to this tree.
+"""Hosts with the previous release from Git's history, which `orch node upgrade` can upgrade to this tree.
 
 Each node has its own installation. Scripts stand in for ssh and for deploy/install.sh; tests/e2e/guest/ runs the real
 ones.
@@ -11,6 +11,7 @@ import subprocess
 import sys
 import sysconfig
 import venv
+from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from orch_cli.hosts import facts
 from support.cluster.playground_driver import ORCH, Playground, Result
 from support.paths import ROOT
 
-OLD_VERSION, OLD_COMMIT = "0.1.0", "bb1a330b"
+OLD_VERSION, OLD_COMMIT = "0.2.0", "f3c85391"
 #: For tests that upgrade this tree to itself.
 NEXT_VERSION = "999.0.0"
 _FOLDERS = ("agent", "cli", "client", "common", "gateway", "manager", "proto")
@@ -55,15 +56,18 @@ while grep -qs '{home}/bin/[o]rchd' /proc/[0-9]*/cmdline; do sleep 0.1; done
 
 
 class OldHosts:
-    """The installations of a playground's nodes. `orch` is the old command, and starts each node from its own."""
+    """The installations of a playground's nodes. `orch` is the old command, and starts each node from its own.
 
-    def __init__(self, playground: Playground) -> None:
+    Keyword arguments replace values of `orch_proto.defaults` in both versions.
+    """
+
+    def __init__(self, playground: Playground, **defaults: int) -> None:
         self._playground = playground
         self._directory = playground.folder / "hosts"
         tree = _unpack_release(playground.folder / "release")
         laptop = self._directory / "laptop"
-        _install(laptop, tree)
-        self.orch, self.python = laptop / "bin/orch", laptop / "bin/python"
+        _install(laptop, tree, defaults)
+        self.orch = laptop / "bin/orch"
         _script(laptop / "bin/orchd", f'#!/bin/sh\nexec {self._directory}/"$(hostname)"/bin/orchd "$@"')
         _script(self._directory / "ssh", _SSH)
         for node in playground.nodes:
@@ -72,30 +76,37 @@ class OldHosts:
                 name=node.hostname,
                 home=home,
                 paths=_import_paths(ROOT),
-                paths_file=_install(home, tree),
+                paths_file=_install(home, tree, defaults),
                 orch=self.orch,
                 playground=playground.name,
             )
             _script(home / "install", installer)
             _script(home / "orch", f'#!/bin/sh\nexec {home}/bin/orch --host unix://{node.manager_socket} "$@"')
 
-    def upgrade(self, *options: str, interrupt: bool = False, fail_on: str = "") -> Result:
+    def install(self, hostname: str) -> None:
+        """Upgrades one node with its installer alone, as an administrator without ssh does."""
+        subprocess.run([self._directory / hostname / "install"], check=True, capture_output=True, timeout=150)
+
+    def upgrade(self, *options: str, interrupt: bool = False, fail_on: str = "", through: int = 1) -> Result:
         """Runs `orch node upgrade`.
 
         Args:
             options: more options of the command.
             interrupt: kills the command while the daemon of its first node is stopped.
             fail_on: the node whose installer fails.
+            through: the manager to which the command connects.
         """
         path = f"{self._directory}:{os.environ['PATH']}"
         env = {"PATH": path, "INTERRUPT": "yes" if interrupt else "", "FAIL_ON": fail_on}
         destinations = [f"--ssh={node.hostname}={node.hostname}" for node in self._playground.nodes]
-        return self._playground.orch("node", "upgrade", *options, *destinations, env=env, ok=False, limit_s=150)
+        return self._playground.orch(
+            "node", "upgrade", *options, *destinations, env=env, ok=False, node=through, limit_s=150
+        )
 
 
 def old_python(folder: Path) -> str:
     """Installs the old release in a folder, and returns an interpreter that imports it."""
-    _install(folder / "venv", _unpack_release(folder / "release"))
+    _install(folder / "venv", _unpack_release(folder / "release"), {})
     return str(folder / "venv/bin/python")
 
 
@@ -115,13 +126,16 @@ def _unpack_release(tree: Path) -> Path:
     return tree
 
 
-def _install(home: Path, tree: Path) -> Path:
+def _install(home: Path, tree: Path, defaults: Mapping[str, int]) -> Path:
     """Creates an environment with a tree of orch and the tests' dependencies. Returns the file that names the tree."""
     venv.create(home, symlinks=True)
     for name in ("orch", "orchd"):
         _script(home / "bin" / name, f"#!{home}/bin/python\n{ORCH.with_name(name).read_text()}")
     paths_file = next(home.glob("lib/*/site-packages")) / "orch.pth"
     paths_file.write_text(_import_paths(tree))
+    if defaults:  # Python reads these files in alphabetical order.
+        line = f"import orch_proto.defaults; vars(orch_proto.defaults).update({defaults!r})"
+        paths_file.with_name("orch_defaults.pth").write_text(line)
     return paths_file
 
 

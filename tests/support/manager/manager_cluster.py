@@ -61,7 +61,7 @@ async def remove(stub: ControlStub, name: str) -> None:
 class ManagerNode:
     """One manager process and its directories."""
 
-    def __init__(self, directory: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str, python: str = sys.executable) -> None:
         self.directory = directory / name
         self.directory.mkdir()
         self.name = name
@@ -69,6 +69,7 @@ class ManagerNode:
         self.identities = IdentityStore(self.directory)
         self.node_id = ""
         self.process: asyncio.subprocess.Process | None = None
+        self.python = python
         #: What Python runs.
         self.program = ["-m", "orch_manager"]
         self.startup_args: list[str | Path] = []
@@ -98,7 +99,7 @@ class ManagerNode:
         self._starts += 1
         with (self.directory / f"log{self._starts}").open("w") as log:
             self.process = await asyncio.create_subprocess_exec(
-                sys.executable, *self.program, *map(str, (*arguments, *self.startup_args, *extra_args)),
+                self.python, *self.program, *map(str, (*arguments, *self.startup_args, *extra_args)),
                 stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + WAIT_S
@@ -184,18 +185,22 @@ class ManagerNode:
 class ManagerCluster:
     """The managers of one cluster."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, python: str = sys.executable) -> None:
+        self._python = python
         self._directory = directory
         self._numbers = itertools.count(2)
         self.nodes: list[ManagerNode] = []
         self.trust: FirstNodeTrust
 
-    async def bootstrap(self, datastore: DatastoreSpec | None = None) -> ManagerNode:
-        """Bootstraps the cluster with its first manager, in etcd if a datastore is given."""
-        first = ManagerNode(self._directory, "m1")
+    async def bootstrap(self, datastore: DatastoreSpec | None = None, *, schema_version: int = 0) -> ManagerNode:
+        """Bootstraps the cluster with its first manager, in etcd if a datastore is given.
+
+        Only a manager of 0.2.0 needs the schema version, which later managers set themselves.
+        """
+        first = ManagerNode(self._directory, "m1", self._python)
         self.trust = create_trust(CLUSTER_ID, "n" * 25)
         first.install_identity(self.trust.identity)
-        cluster = Cluster(id=CLUSTER_ID, root_ca=self.trust.root_ca)
+        cluster = Cluster(id=CLUSTER_ID, root_ca=self.trust.root_ca, schema_version=schema_version)
         cluster.spec.annotations.name = "default"
         node = Node(id=first.node_id, role=NodeRole.NODE_ROLE_MANAGER, certificate=self.trust.node_certificate)
         node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
@@ -217,7 +222,7 @@ class ManagerCluster:
     async def join(self, through: ManagerNode | None = None, *, start: bool = True, token: str = "") -> ManagerNode:
         """Adds a manager, by default with the cluster's first manager join token."""
         through = through or self.nodes[0]
-        node = ManagerNode(self._directory, f"m{next(self._numbers)}")
+        node = ManagerNode(self._directory, f"m{next(self._numbers)}", self._python)
         root_ca = self.trust.root_ca
         token = token or JoinToken(root_ca.certificate_digest, root_ca.join_tokens.manager).to_text()
         joined = await certificate_renewal.join(through.address, token, hostname=node.name)

@@ -114,16 +114,25 @@ def test_a_node_that_is_down_stops_the_upgrade_unless_it_is_skipped() -> None:
         assert order(*nodes) == ["m1", "w2"]
 
 
-def test_an_old_manager_cannot_be_skipped_if_the_conversion_needs_it() -> None:
-    """The upgrade would end with changes paused. Once it is demoted, it can be skipped."""
-    nodes = node("m1", "0.1.0"), node("m2", "0.1.0"), node("m3", "0.1.0", is_down=True)
+def test_a_manager_that_has_stopped_at_the_converted_state_is_upgraded_without_options() -> None:
+    """Its restart costs no quorum. Under an old leader, the same manager is missing for another reason."""
+    nodes = node("m1", NEW), node("m2", NEW), node("m3"), node("w1")
     info = cluster(*nodes)
-    info.cluster.schema_version = 1
-    (refusal,) = decisions.upgrade_refusals(nodes, info, NEW, skip_down=True, force=True)
-    assert "orch node demote m3" in refusal.advice
-    assert not decisions.may_be_restarting(nodes[2], info)
-    nodes[2].role = NODE_ROLE_WORKER
-    assert not list(decisions.upgrade_refusals(nodes, info, NEW, skip_down=True, force=True))
+    info.members[2].reachable, info.tolerates = False, 0
+    assert not decisions.restarting_managers(nodes, info)
+    assert not list(decisions.upgrade_refusals(nodes, info, NEW, skip_down=False, force=False))
+    assert decisions.upgrade_order(nodes, info, NEW) == [nodes[2], nodes[3]]
+    nodes[0].description.engine.version = OLD
+    assert decisions.restarting_managers(nodes, info) == [nodes[2]]
+    not_ready, no_quorum = decisions.upgrade_refusals(nodes, info, NEW, skip_down=False, force=False)
+    assert "m3 is not ready" in not_ready.why
+    assert "no quorum" in no_quorum.why
+
+
+def test_a_node_from_before_the_previous_release_stops_the_upgrade() -> None:
+    """No option overrides that. A node that has never connected has no version."""
+    nodes = node("m1"), node("w1", "0.1.0", is_down=True), node("w2", "", is_down=True), node("w3", "0.2.0")
+    assert upgrading(*nodes, skip_down=True, force=True).endswith("older than 0.2.0: w1 (0.1.0)")
 
 
 def test_a_manager_counts_only_while_it_votes() -> None:

@@ -15,7 +15,7 @@ from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.store import Store
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_proto.objects_pb2 import Service, StoreSnapshotHeader, Task
+from orch_proto.objects_pb2 import Service, Task
 from orch_raft.limits import EngineOptions
 from support.store.bench import StoreBench
 from support.store.objects import create, move, no_engine, service, task
@@ -158,7 +158,7 @@ def test_rejected_transaction_does_not_affect_its_entry(bench: StoreBench) -> No
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 200))
 def test_a_damaged_snapshot_is_refused(cut: int) -> None:
-    """A snapshot is rejected if it is truncated, has trailing data, or comes from a newer version."""
+    """A snapshot is rejected if it is truncated or has trailing data."""
     state = State()
     for number in range(5):
         state.put(task(f"t{number}", "s1", number))
@@ -172,9 +172,6 @@ def test_a_damaged_snapshot_is_refused(cut: int) -> None:
         read_snapshot(io.BytesIO(whole[: cut % len(whole)]))
     with pytest.raises(SnapshotUnreadable, match="bytes follow"):
         read_snapshot(io.BytesIO(whole + b"x"))
-    newer = StoreSnapshotHeader(schema_version=99).SerializeToString()
-    with pytest.raises(SnapshotUnreadable, match="schema version 99"):
-        read_snapshot(io.BytesIO(len(newer).to_bytes(4, "big") + newer))
 
 
 def test_a_store_survives_snapshots_and_restarts(bench: StoreBench) -> None:

@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.events import FAILED_OVER
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.status.explanation import Kind, explain
@@ -23,7 +22,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent
 from orch_proto.objects_pb2 import Service, Stack, Task, Wait
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.version import VERSION
 from support.status.snapshots import MINUTE, NOW, healthy, only
 
@@ -47,23 +46,28 @@ def test_one_or_three_managers_are_well_but_two_are_not() -> None:
     assert only(healthy(2)).key == "cluster/tolerance"
 
 
-def test_an_unfinished_upgrade_is_critical_while_changes_are_paused() -> None:
+def test_an_unfinished_upgrade_is_a_warning() -> None:
     """A cluster whose upgrade has not begun is well."""
     snapshot = healthy(3)
-    snapshot.info.cluster.schema_version = 1
     for node in snapshot.nodes.values():
-        node.role, node.description.engine.version = NODE_ROLE_MANAGER, "0.1.0"
+        node.description.engine.version = "0.2.0"
     assert find_problems(snapshot) == []
-    for key, severity, cause in (
-        ("n2", Severity.WARNING, ": node-1 (0.1.0), node-3 (0.1.0)"),
-        ("n1", Severity.CRITICAL, ": node-3 (0.1.0)"),
-        ("n3", Severity.CRITICAL, "has not converted"),
-    ):
+    for key, cause in (("n2", ": node-1 (0.2.0), node-3 (0.2.0)"), ("n3", ": node-1 (0.2.0)")):
         snapshot.nodes[key].description.engine.version = VERSION
-        assert only(snapshot).severity is severity
-        assert cause in only(snapshot).cause
-    snapshot.info.cluster.schema_version = SCHEMA_VERSION
+        assert only(snapshot).severity is Severity.WARNING
+        assert only(snapshot).cause.endswith(cause)
+    snapshot.nodes["n1"].description.engine.version = VERSION
     assert find_problems(snapshot) == []
+
+
+def test_a_manager_that_cannot_read_the_converted_state_needs_its_upgrade() -> None:
+    """A patch release converts nothing, so it cannot be the reason why a manager is unreachable."""
+    snapshot = healthy(3, replicas=0)
+    snapshot.info.members[1].reachable, snapshot.info.tolerates = False, 0
+    snapshot.nodes["n2"].description.engine.version = "0.2.0"
+    for version, command in (("0.3.0.dev0", "orch node upgrade"), ("0.2.1", "orch cluster info")):
+        snapshot.nodes["n1"].description.engine.version = version
+        assert {each.key: each.command for each in find_problems(snapshot)}["node/n2"] == command
 
 
 def test_a_manager_that_loses_power_keeps_its_key() -> None:

@@ -1,0 +1,269 @@
+"""The state of the previous release is converted in one transaction, and older state is refused without a change."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import lzma
+import subprocess
+import sys
+from base64 import b64decode
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+import orch
+from cluster.old_release import old_python
+from compatibility.fixtures import DIRECTORY, Release
+from etcd_server import EtcdServer
+from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
+from orch_consensus.engine import Member, Observer
+from orch_consensus.errors import StateUnsupported
+from orch_etcd import directory as etcd_directory
+from orch_etcd.client import EtcdClient
+from orch_etcd.endpoints import read_tls_files
+from orch_etcd.keyspace import end_of, put
+from orch_manager import engines
+from orch_manager.restore import restore
+from orch_manager.state.autolock import parse_key
+from orch_manager.store.schema import KINDS, copy_of
+from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.transaction import PendingState, Transaction
+from orch_manager.upgrade import conversion, versions
+from orch_manager.upgrade.checks import check_schema
+from orch_model.compatibility import PREVIOUS_RELEASE
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_proto.objects_pb2 import Cluster, Config, Service
+from orch_raft.storage import bootstrap_cluster
+from orch_rpc.backups import Backup, read_backup
+from orch_rpc.errors import InvalidArgument
+from orch_rpc.identity import IdentityStore
+from orch_support.cancellation import TaskGroup
+from unit.managers.manager_cluster import until
+
+PREVIOUS, TOO_OLD = Release(DIRECTORY / PREVIOUS_RELEASE), Release(DIRECTORY / "0.1.0")
+REFUSAL = r"orch 0\.1\.0.*nothing was changed.*orch 0\.2\.0"
+
+
+def backup_of(release: Release) -> Backup:
+    return read_backup(io.BytesIO((release.directory / "cluster.backup").read_bytes()))
+
+
+@asynccontextmanager
+async def running_store(release: Release, directory: Path) -> AsyncIterator[Store]:
+    make_engine = engines.engine_factory(directory, None, parse_key(release.expected["unlock_key"]))
+    store = Store(lambda machine: make_engine(machine, Observer()), check_schema=check_schema)
+    try:
+        await store.start()
+        yield store
+    finally:
+        await store.stop()
+
+
+def without_stamp(reader: StoreReader) -> dict[tuple[str, str], bytes]:
+    """Returns the bytes of every object, without the cluster's schema version and the record of that write."""
+    cluster = copy_of(cluster_of(reader))
+    cluster.schema_version = cluster.meta.version_index = cluster.meta.updated_at_unix_ms = 0
+    items = [cluster, *(item for kind in KINDS if kind is not Cluster for item in reader.all(kind))]
+    return {(type(item).__name__, item.id): item.SerializeToString(deterministic=True) for item in items}
+
+
+def label_services(transaction: Transaction) -> None:
+    for service in transaction.all(Service):
+        edited = transaction.edit(Service, service.id)
+        edited.spec.annotations.labels["converted"] = "yes"
+        transaction.update(edited)
+
+
+def count_labels(transaction: Transaction) -> None:
+    count = sum("converted" in service.spec.annotations.labels for service in transaction.all(Service))
+    transaction.create(Config(id=f"{count} labels"))
+
+
+def test_an_empty_conversion_changes_no_stored_object(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That also holds for the next raise of the schema version, whose log still begins with the oldest form."""
+    monkeypatch.setattr(conversion, "STEPS", ())
+    directory = PREVIOUS.unpack("node-1", tmp_path) / "state/manager"
+    recorded = {key: each.get("stable_revision", 0) for key, each in PREVIOUS.expected["objects"]["Service"].items()}
+    assert any(recorded.values())
+
+    async def scenario() -> None:
+        async with running_store(PREVIOUS, directory) as store:
+            before = without_stamp(store)
+        for version in (versions.SCHEMA_VERSION, versions.SCHEMA_VERSION + 1):
+            monkeypatch.setattr(versions, "SCHEMA_VERSION", version)
+            async with running_store(PREVIOUS, directory) as store:
+                assert cluster_of(store).schema_version == version - 1
+                store.snapshot()(snapshot := io.BytesIO())
+                await store.update(conversion.convert, reason="upgrade")
+                for converted in (store, conversion.read_converted(snapshot.getvalue(), 1)):
+                    assert cluster_of(converted).schema_version == version
+                    assert without_stamp(converted) == before
+                    assert all(each.stable_revision == int(recorded[each.id]) for each in converted.all(Service))
+
+    asyncio.run(scenario())
+
+
+def test_the_steps_follow_the_new_version_in_one_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each step sees the earlier ones. A second conversion does nothing."""
+    monkeypatch.setattr(conversion, "STEPS", (label_services, count_labels))
+
+    async def scenario() -> None:
+        async with running_store(PREVIOUS, PREVIOUS.unpack("node-1", tmp_path) / "state/manager") as store:
+            conversion.convert(transaction := Transaction(PendingState(store), 1))
+            assert transaction.changes.changes[0].object.cluster.schema_version == versions.SCHEMA_VERSION
+            for _ in range(2):
+                await store.update(conversion.convert, reason="upgrade")
+            config = store.get(Config, f"{len(store.all(Service))} labels")
+            assert config is not None
+            assert config.meta.version_index == cluster_of(store).meta.version_index
+
+    asyncio.run(scenario())
+
+
+def test_a_backup_is_converted_before_the_restore_edits_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    def expect_no_edit(transaction: Transaction) -> None:
+        assert not cluster_of(transaction).backups_paused_since_unix_ms
+
+    monkeypatch.setattr(conversion, "STEPS", (label_services, count_labels, expect_no_edit))
+    restored = restore(backup_of(PREVIOUS), PREVIOUS.expected["unix_ms"])
+    assert restored.cluster.schema_version == versions.SCHEMA_VERSION
+    assert restored.cluster.backups_paused_since_unix_ms
+    assert f"{len(PREVIOUS.expected['objects']['Service'])} labels" in {item.id for item in restored.objects}
+
+
+def test_a_conversion_cannot_skip_a_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "SCHEMA_VERSION", versions.SCHEMA_VERSION + 1)
+    with pytest.raises(InvalidArgument, match="one feature release at a time"):
+        restore(backup_of(PREVIOUS), 1)
+
+
+def test_a_later_schema_is_refused_in_the_log_and_in_a_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = PREVIOUS.unpack("node-1", tmp_path) / "state/manager"
+
+    async def scenario() -> None:
+        async with running_store(PREVIOUS, directory) as store:
+            await store.update(conversion.convert, reason="upgrade")
+            store.snapshot()(snapshot := io.BytesIO())
+        monkeypatch.setattr(versions, "SCHEMA_VERSION", versions.SCHEMA_VERSION - 1)
+        with pytest.raises(StateUnsupported, match="install that release"):
+            store.restore(io.BytesIO(snapshot.getvalue()))
+        with pytest.raises(StateUnsupported, match="install that release"):
+            async with running_store(PREVIOUS, directory):
+                pass
+
+    asyncio.run(scenario())
+
+
+def test_the_dry_run_fails_if_the_backup_cannot_be_converted() -> None:
+    for release, status in ((PREVIOUS, 0), (TOO_OLD, 1)):
+        command = [sys.executable, "-m", "orch_manager.upgrade.dry_run"]
+        data = (release.directory / "cluster.backup").read_bytes()
+        assert subprocess.run(command, input=data, capture_output=True, check=False).returncode == status
+
+
+# ---- orch 0.1.0 --------------------------------------------------------------------------------------
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
+
+
+async def assert_refused(directory: Path) -> None:
+    before = files_in(directory)
+    with pytest.raises(StateUnsupported, match=REFUSAL):
+        async with running_store(TOO_OLD, directory):
+            pass
+    assert files_in(directory) == before
+
+
+def test_a_backup_of_0_1_0_is_refused() -> None:
+    with pytest.raises(InvalidArgument, match=REFUSAL):
+        restore(backup_of(TOO_OLD), 1)
+
+
+def test_a_snapshot_of_0_1_0_is_refused(tmp_path: Path) -> None:
+    asyncio.run(assert_refused(TOO_OLD.unpack("node-1", tmp_path) / "state/manager"))
+
+
+def test_a_log_of_0_1_0_without_a_snapshot_is_refused(tmp_path: Path) -> None:
+    key = parse_key(TOO_OLD.expected["unlock_key"])
+    bootstrap_cluster(tmp_path, Member(1, "node"), unlock_key=key)
+
+    async def scenario() -> None:
+        store = Store(lambda machine: engines.engine_factory(tmp_path, None, key)(machine, Observer()))
+        await store.start()
+        await store.update(lambda transaction: transaction.create(Cluster(id="old", schema_version=1)), reason="init")
+        await store.stop()
+        await assert_refused(tmp_path)
+
+    asyncio.run(scenario())
+
+
+def test_an_etcd_prefix_of_0_1_0_is_refused(tmp_path: Path) -> None:
+    directory = TOO_OLD.unpack("etcd-manager", tmp_path) / "state/manager"
+    keys = json.loads(lzma.decompress((TOO_OLD.directory / "etcd-keys.json.xz").read_bytes()))
+
+    async def scenario(spec: DatastoreSpec) -> None:
+        client, prefix = EtcdClient(), spec.prefix.encode()
+        client.configure(spec, read_tls_files(spec))
+        try:
+            await client.transact([], [put(b64decode(key), b64decode(value)) for key, value in keys.items()])
+            etcd_directory.write_spec(directory, spec)
+            before = await client.get(prefix, end_of(prefix))
+            assert len(before.kvs) == len(keys)
+            await assert_refused(directory)
+            assert await client.get(prefix, end_of(prefix)) == before
+        finally:
+            await client.close()
+
+    with EtcdServer(tmp_path / "etcd") as etcd:
+        asyncio.run(scenario(etcd.spec(etcd_directory.read_spec(directory).prefix)))
+
+
+@pytest.mark.promise
+def test_orchd_gives_advice_that_brings_a_cluster_of_0_1_0_here(tmp_path: Path) -> None:
+    """Its state directory is refused even after 0.2.0 has converted it, but the backup that 0.2.0 takes is not."""
+    state = TOO_OLD.unpack("node-1", tmp_path) / "state"
+    key_file, socket, backup = tmp_path / "unlock.key", tmp_path / "manager.sock", io.BytesIO()
+    identity = IdentityStore(state).load()
+    assert identity is not None
+    command = [old_python(tmp_path), "-Im", "orch_manager", f"--state-dir={state}/manager", f"--run-dir={tmp_path}"]
+    command += [f"--node-id={identity.name}", f"--unlock-key-file={key_file}", "--metrics-address="]
+
+    async def back_up_with_0_2_0() -> None:
+        key_file.write_text(TOO_OLD.expected["unlock_key"])
+        process = await asyncio.create_subprocess_exec(*command)
+
+        async def back_up_if_converted() -> bool:
+            async with orch.connect(f"unix://{socket}") as client:
+                if (await client.cluster.get()).schema_version == 1:
+                    return False
+                await client.cluster.backup(backup)
+                return True
+
+        try:
+            await until(back_up_if_converted, "the backup")
+        finally:
+            process.terminate()
+            await process.wait()
+
+    async def failure_of_this_version() -> str:
+        key_file.write_text(TOO_OLD.expected["unlock_key"])
+        async with asyncio.timeout(60), TaskGroup() as group:
+            runner = ManagerRunner(
+                ManagerSettings(state, tmp_path, identity.name, "", "", "", "info"), ManagerStartup(), group
+            )
+        return runner.failure
+
+    asyncio.run(back_up_with_0_2_0())
+    assert "`orch cluster backup`" in asyncio.run(failure_of_this_version())
+    restored = restore(read_backup(io.BytesIO(backup.getvalue())), TOO_OLD.expected["unix_ms"])
+    services = {item.id for item in restored.objects if isinstance(item, Service)}
+    assert services == TOO_OLD.expected["objects"]["Service"].keys()

@@ -1,0 +1,169 @@
+"""Real managers of the previous release and of this tree have a working leader at every stage of an upgrade."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from orch_manager.upgrade.versions import SCHEMA_VERSION
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_proto.specs_pb2 import NODE_ROLE_WORKER
+from support.cluster.old_release import old_python
+from support.etcd_server import EtcdServer
+from support.manager.manager_cluster import ManagerCluster, ManagerNode, until
+
+pytestmark = pytest.mark.slow
+#: A manager whose conversion writes a field twice that the previous release does not know, and would crash on.
+MANAGER_WITH_A_STEP = """
+from orch_manager.__main__ import main
+from orch_manager.upgrade import conversion
+from orch_proto.objects_pb2 import Node
+
+def step(transaction):
+    node = transaction.edit(Node, transaction.all(Node)[0].id)
+    node.MergeFromString(bytes.fromhex("807d01"))
+    transaction.update(node)
+
+conversion.STEPS += (step, step)
+main()
+"""
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return old_python(tmp_path_factory.mktemp("old"))
+
+
+@pytest.fixture(params=["embedded", "etcd"])
+def datastore(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[DatastoreSpec | None]:
+    if request.param == "embedded":
+        yield None
+    else:
+        with EtcdServer(tmp_path / "etcd") as etcd:
+            yield etcd.spec("/orch/")
+
+
+@asynccontextmanager
+async def old_cluster(
+    directory: Path, python: str, count: int, datastore: DatastoreSpec | None
+) -> AsyncIterator[ManagerCluster]:
+    cluster = ManagerCluster(directory, python)
+    try:
+        await cluster.bootstrap(datastore, schema_version=SCHEMA_VERSION - 1)
+        for _ in range(count - 1):
+            await cluster.join()
+        await cluster.voters(count)
+        yield cluster
+    finally:
+        await cluster.stop()
+
+
+async def upgrade(node: ManagerNode) -> None:
+    await node.stop()
+    node.python, node.program = sys.executable, ["-c", MANAGER_WITH_A_STEP]
+    await node.start()
+
+
+async def check_working(cluster: ManagerCluster, *, is_converted: bool) -> None:
+    """Every running manager takes a write, which needs the leader's services. Only an old leader has the old form."""
+
+    async def takes_writes() -> bool:
+        for node in cluster.alive():
+            await node.write(name := uuid.uuid4().hex)
+            assert name in await node.names()
+        return True
+
+    await until(takes_writes, "a working leader")
+    leader = await cluster.leader()
+    assert (await leader.info()).cluster.schema_version == SCHEMA_VERSION - (not is_converted)
+    assert (leader.python == sys.executable) is is_converted
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_an_old_manager_leads_until_the_last_is_upgraded(
+    tmp_path: Path, python: str, datastore: DatastoreSpec | None, count: int
+) -> None:
+    """The leader is always upgraded next, so that there is an election at every stage."""
+
+    async def scenario() -> None:
+        async with old_cluster(tmp_path, python, count, datastore) as cluster:
+            for upgraded in range(1, count + 1):
+                await upgrade(await cluster.leader())
+                await check_working(cluster, is_converted=upgraded == count)
+                assert len(cluster.alive()) == count
+
+    asyncio.run(scenario())
+
+
+def test_a_new_manager_returns_the_leadership(tmp_path: Path, python: str, datastore: DatastoreSpec | None) -> None:
+    """It does so even on etcd, where it would be a quorum alone."""
+
+    async def scenario() -> None:
+        async with old_cluster(tmp_path, python, 3, datastore) as cluster:
+            first = (await cluster.nodes[0].info()).members[0]  # a leader that resigns prefers the first member
+            new = next(node for node in cluster.nodes if node.node_id == first.node_id)
+            await upgrade(new)
+
+            async def has_won_an_election() -> bool:
+                await check_working(cluster, is_converted=False)
+                leader = await cluster.leader()
+                await leader.stop()
+                await check_working(cluster, is_converted=False)
+                await leader.start()
+                return "upgrade.leadership_returned" in new.log
+
+            await until(has_won_an_election, "an election of the new manager", within_s=60)
+            assert "leader.started" not in new.log
+
+    asyncio.run(scenario())
+
+
+def test_new_managers_convert_when_the_last_old_one_fails(
+    tmp_path: Path, python: str, datastore: DatastoreSpec | None
+) -> None:
+    """When the old manager returns, it stops with a clear message until it is upgraded."""
+
+    async def scenario() -> None:
+        async with old_cluster(tmp_path, python, 3, datastore) as cluster:
+            old, *others = cluster.nodes
+            for node in others:
+                await upgrade(node)
+                await check_working(cluster, is_converted=False)
+            assert old.process is not None
+            old.process.send_signal(signal.SIGSTOP)
+            cluster.nodes.remove(old)
+            try:
+                await check_working(cluster, is_converted=True)
+            finally:
+                cluster.nodes.append(old)
+                old.process.send_signal(signal.SIGCONT)
+            assert await old.wait_for_exit()
+            assert f"it has schema version {SCHEMA_VERSION}" in old.log
+            await check_working(cluster, is_converted=True)
+            await upgrade(old)
+            await check_working(cluster, is_converted=True)
+
+    asyncio.run(scenario())
+
+
+def test_the_last_old_manager_can_be_demoted(tmp_path: Path, python: str, datastore: DatastoreSpec | None) -> None:
+    """The two managers must not pass the leadership back and forth."""
+
+    async def scenario() -> None:
+        async with old_cluster(tmp_path, python, 2, datastore) as cluster:
+            old, new = cluster.nodes
+            await upgrade(new)
+            await check_working(cluster, is_converted=False)
+            await new.set_role(old.node_id, NODE_ROLE_WORKER)
+            await old.wait_for_exit()
+            await check_working(cluster, is_converted=True)
+
+    asyncio.run(scenario())
