@@ -16,9 +16,7 @@ from pathlib import Path
 import pytest
 
 import orch
-from cluster.old_release import old_python
 from compatibility.fixtures import DIRECTORY, Release
-from etcd_server import EtcdServer
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 from orch_consensus.engine import Member, Observer
 from orch_consensus.errors import StateUnsupported
@@ -43,8 +41,11 @@ from orch_rpc.backups import Backup, read_backup
 from orch_rpc.errors import InvalidArgument
 from orch_rpc.identity import IdentityStore
 from orch_support.cancellation import TaskGroup
-from unit.managers.manager_cluster import until
+from support.cluster.old_release import old_python
+from support.etcd_server import EtcdServer
+from support.manager.manager_cluster import until
 
+pytestmark = pytest.mark.guarantee("upgrades keep containers running")
 PREVIOUS, TOO_OLD = Release(DIRECTORY / PREVIOUS_RELEASE), Release(DIRECTORY / "0.1.0")
 REFUSAL = r"orch 0\.1\.0.*nothing was changed.*orch 0\.2\.0"
 
@@ -227,7 +228,7 @@ def test_an_etcd_prefix_of_0_1_0_is_refused(tmp_path: Path) -> None:
         asyncio.run(scenario(etcd.spec(etcd_directory.read_spec(directory).prefix)))
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 def test_orchd_gives_advice_that_brings_a_cluster_of_0_1_0_here(tmp_path: Path) -> None:
     """Its state directory is refused even after 0.2.0 has converted it, but the backup that 0.2.0 takes is not."""
     state = TOO_OLD.unpack("node-1", tmp_path) / "state"

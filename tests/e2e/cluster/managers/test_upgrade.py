@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import socket
 from collections.abc import Iterator
@@ -335,7 +334,7 @@ def check_old_containers(playground: Playground) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is missing (Debian: haproxy)")
+@pytest.mark.needs("haproxy")
 def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
     """No container stops, no request fails, no lease ends and no node counts as down, at any stage of the upgrade."""
     playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)

@@ -19,7 +19,7 @@ from support.cluster.old_release import old_python
 from support.etcd_server import EtcdServer
 from support.manager.manager_cluster import ManagerCluster, ManagerNode, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee("upgrades keep containers running")]
 #: A manager whose conversion writes a field twice that the previous release does not know, and would crash on.
 MANAGER_WITH_A_STEP = """
 from orch_manager.__main__ import main
@@ -86,7 +86,6 @@ async def check_working(cluster: ManagerCluster, *, is_converted: bool) -> None:
     assert (leader.python == sys.executable) is is_converted
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_an_old_manager_leads_until_the_last_is_upgraded(
     tmp_path: Path, python: str, datastore: DatastoreSpec | None, count: int
