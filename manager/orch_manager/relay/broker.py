@@ -165,13 +165,13 @@ class RelayBroker:
                 "cannot open a relay", f"unknown relay {first.hello.relay_id}", "the caller has disconnected"
             )
         relay.opened.set()
-        await context.write(RelayDown(call=relay.call))
-        upward = asyncio.create_task(self._pump_up(relay, context), name="relay-up")
-        downward = asyncio.create_task(self._pump_down(relay, context), name="relay-down")
         caller_gone = asyncio.create_task(relay.done.wait(), name="relay-done")
         session_gone = asyncio.create_task(relay.session_closed.wait(), name="relay-session")
-        pumps = [upward, downward, caller_gone, session_gone]
+        pumps: list[asyncio.Task[Any]] = [caller_gone, session_gone]
         try:
+            await context.write(RelayDown(call=relay.call))
+            upward = asyncio.create_task(self._pump_up(relay, context), name="relay-up")
+            pumps += [upward, asyncio.create_task(self._pump_down(relay, context), name="relay-down")]
             await asyncio.wait((upward, caller_gone, session_gone), return_when=asyncio.FIRST_COMPLETED)
             if relay.done.is_set() and not upward.done():
                 if relay.kills_command:
