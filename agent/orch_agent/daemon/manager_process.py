@@ -114,6 +114,8 @@ class ManagerRunner:
             return "the cluster is locked: run orch cluster unlock with the key that `orch cluster lock` printed"
         if self._child.last_status == EXIT_REMOVED:
             return "the cluster removed this manager: run orch cluster leave --force, then join again"
+        if self._child.last_status == EXIT_STATE_UNUSABLE and (problem := self.problem):
+            return f"the manager process refused to run: {problem[0]}"
         return self._child.failure
 
     @property
