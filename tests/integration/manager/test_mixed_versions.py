@@ -120,7 +120,8 @@ def test_a_new_manager_returns_the_leadership(tmp_path: Path, python: str, datas
                 return "upgrade.leadership_returned" in new.log
 
             await until(has_won_an_election, "an election of the new manager", within_s=60)
-            assert "leader.started" not in new.log
+            _, since_upgrade = new.log.split("manager.stopped")
+            assert "leader.started" not in since_upgrade
 
     asyncio.run(scenario())
 

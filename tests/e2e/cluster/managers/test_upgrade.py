@@ -385,3 +385,24 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
         assert "upgrade" not in playground.orch("status", ok=False).stdout
         check_healing(playground)
         check_old_containers(playground)
+
+
+@pytest.mark.long
+@pytest.mark.needs("haproxy")
+@pytest.mark.parametrize("managers", [1, 2, 3])
+def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, managers: int) -> None:
+    """Without an interruption, the state is converted when the last manager restarts."""
+    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=managers, workers=1)
+    hosts = OldHosts(playground)
+    with ExitStack() as stack:
+        with old_command(hosts):
+            stack.enter_context(running_playground(playground))
+            build_test_image(playground, Path(busybox))
+            playground.deploy("app", STACK)
+            playground.orch("cluster", "lock")
+        before = task_processes(playground.running())
+        with held_connections(playground):
+            result = hosts.upgrade("--force") if managers == 2 else hosts.upgrade()
+            assert f"All nodes run orch {VERSION}." in result.stdout, result
+        assert playground.info().cluster.schema_version == SCHEMA_VERSION
+        assert task_processes(playground.running()) == before

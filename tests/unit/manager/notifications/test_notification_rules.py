@@ -11,7 +11,6 @@ from orch_manager.notifications.decisions import Timers
 from orch_manager.notifications.messages import without_output
 from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import repository_of
-from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.status.problems import ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Cluster, Destination, Notification, NotificationRecord, Service, Stack, Task
@@ -39,7 +38,7 @@ class Timeline:
 
     def __init__(self, *others: Destination) -> None:
         self.destinations = [Destination(id="all"), *others]
-        self.cluster = Cluster(id="c1", schema_version=SCHEMA_VERSION)
+        self.cluster = Cluster(id="c1")
         self.record = NotificationRecord()
         self.timers: dict[str, Timers] = {}
         self.now_ms = 1_000_000
