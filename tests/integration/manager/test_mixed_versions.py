@@ -27,7 +27,7 @@ from orch_manager.upgrade import conversion
 from orch_proto.objects_pb2 import Node
 
 def step(transaction):
-    node = transaction.edit(Node, transaction.all(Node)[0].id)
+    node = transaction.edit(Node, min(node.id for node in transaction.all(Node)))
     node.MergeFromString(bytes.fromhex("807d01"))
     transaction.update(node)
 
