@@ -15,6 +15,7 @@ import uvloop
 
 from orch_rpc.channels import unix_channel
 from orch_rpc.wakeups import merge_wakeups
+from support.process_state import in_child
 
 CALLS = 50
 
@@ -26,8 +27,13 @@ def unread_bytes(source: socket.socket) -> int:
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+@in_child
 def test_one_turn_reads_all_wakeups(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    """Calls fail while the loop is blocked. Without merging, each would take a turn of its own."""
+    """Calls fail while the loop is blocked. Without merging, each would take a turn of its own.
+
+    Like a daemon, the test needs a process that has had no other event loop. gRPC's reader fails on an operation that
+    an earlier test's closed loop has left behind, and the calls that are queued after it would then never complete.
+    """
 
     async def scenario() -> None:
         loop, sources = asyncio.get_running_loop(), list[socket.socket]()
