@@ -33,7 +33,7 @@ jobs:
           - name: documentation
             command: docs/site/build.sh
           - name: dependency audit
-            command: tests/scripts/audit-dependencies.sh
+            command: tests/scripts/audit-dependencies.sh || [ $? = 77 ] # 77: the database is unreachable
           - name: other Pythons
             command: tests/scripts/python-versions.sh
             root: true

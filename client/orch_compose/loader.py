@@ -40,7 +40,6 @@ __all__ = [
     "load_model",
     "load_stack",
     "read_from_disk",
-    "read_stack_name",
 ]
 
 
@@ -121,17 +120,6 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
         report.origins,
         build_secrets,
     )
-
-
-def read_stack_name(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> str:
-    """Returns the name that `load_model` would choose. Raises `ComposeError` if there is no valid one."""
-    report = Report()
-    reader = SourceReader(read_file, report)
-    variables = reader.variables(options.directory, options.env_files, options.environment)
-    raw = reader.parse_all(files)
-    name, _ = _stack_name(raw, files[0].name, options, variables, report)
-    report.raise_if_problems()
-    return name
 
 
 def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:

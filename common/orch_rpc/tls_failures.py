@@ -1,6 +1,6 @@
 """Translates gRPC's TLS errors into a reason and advice for the user.
 
-The matched texts come from gRPC 1.80 and later with BoringSSL. `tests/unit/trust` triggers each of them.
+The matched texts come from gRPC 1.80 and later with BoringSSL. The tests trigger each of them.
 """
 
 from __future__ import annotations

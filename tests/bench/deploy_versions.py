@@ -23,7 +23,8 @@ THIS_CHECKOUT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str((Path.cwd() if IS_WORKER else THIS_CHECKOUT) / "tests"))
 
 from bench.playground_setup import SLEEPER, bench_playground, summary  # noqa: E402 - needs the path above
-from support.cluster.playground_driver import ORCH  # noqa: E402 - as above
+
+ORCH = Path(sys.executable).with_name("orch")
 
 
 def work() -> None:

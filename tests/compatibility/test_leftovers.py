@@ -7,6 +7,8 @@ import pytest
 from orch_manager.state.objects import is_guest
 from orch_manager.state.queries import redacted
 from orch_manager.store.tables import State
+from orch_manager.store.transaction import PendingState, Transaction
+from orch_manager.upgrade.leftovers import drop_node_policies
 from orch_model.access.teams import lacks_team
 from orch_proto.control_pb2 import Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service
@@ -38,6 +40,10 @@ def test_the_notes_of_an_earlier_upgrade_are_not_shown() -> None:
 def test_a_node_with_a_reserved_field_can_be_updated() -> None:
     """A client sends back the spec that it has read. 0.2.0 accepted and stored an empty `policy` in it."""
     empty_policy = b"\xf2\x01\x00"
-    shown = redacted(Node(spec=NodeSpec.FromString(empty_policy))).node
+    state = State()
+    state.put(Node(id="old", spec=NodeSpec.FromString(empty_policy)))
+    transaction = Transaction(PendingState(state), 1)
+    drop_node_policies(transaction)
+    shown = redacted(transaction.all(Node)[0]).node
     request = UpdateRequest(spec=Spec(node=shown.spec))
     assert asyncio.run(parse_request("Control/Update", UpdateRequest, request.SerializeToString())) == request

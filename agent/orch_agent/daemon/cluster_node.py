@@ -279,7 +279,7 @@ class ClusterNode:
     async def _wait(
         self, is_ready: Callable[[], bool], what: str, retry_advice: str, *, needs_session: bool = False
     ) -> None:
-        """Waits for a condition until there is evidence of a failure. The time that has passed is no such evidence."""
+        """Waits for a condition without a time limit. Fails if the manager exits or a problem persists."""
 
         async def poll() -> None:
             while True:

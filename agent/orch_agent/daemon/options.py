@@ -364,7 +364,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if userns not in ("true", "false"):
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
     values["userns"] |= userns == "true"
-    # An error would keep a node from starting whose service unit still has the option.
+    # Only warn, so that a node still starts if its service unit has this option of 0.1.0.
     if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")

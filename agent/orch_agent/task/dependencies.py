@@ -54,7 +54,7 @@ def from_bytes(data: bytes) -> TaskDependencies:
         google.protobuf.message.DecodeError: the data is not valid.
     """
     items = [change.assignment for change in dispatcher.AssignmentSet.FromString(data).changes]
-    # A task must never mount a registry login, even if an earlier release has saved one with it.
+    # A task must never mount a registry login, even if 0.1.0 has saved one with it.
     items = [item for item in items if not item.secret.spec.registry]
     return TaskDependencies(
         networks={item.network.id: item.network for item in items if item.HasField("network")},

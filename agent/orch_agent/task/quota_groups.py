@@ -11,7 +11,8 @@ def group_of(teams: TeamsByName, owner: str) -> str:
     team = teams.get(owner)
     if team is None or not has_quota(team):
         return ""
-    return GROUP_PREFIX + (team.former_prefix or team.name)  # running tasks are in the group with this name
+    # A team that was a prefix in 0.1.0 keeps that name, because running tasks may still be in its cgroup.
+    return GROUP_PREFIX + (team.former_prefix or team.name)
 
 
 def group_limits(teams: TeamsByName) -> dict[str, int]:

@@ -44,7 +44,7 @@ class HostForwarding:
         self._save()
 
     def _unrecorded_claims(self) -> set[Family]:
-        """Guesses a lost record. Where orch has a table, forwarding counts as its own unless something else uses it."""
+        """Guesses for which address families orch has enabled forwarding, if the record is missing."""
         used = (family for family in SYSCTLS if limits.TABLE in self._nftables.for_family(family).tables())
         return {family for family in used if not self.other_user(family)}
 

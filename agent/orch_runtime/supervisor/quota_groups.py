@@ -3,7 +3,7 @@
 A group is named by its path below the runtime's cgroup parent, such as `q-shop`. It is created on first use and stays
 for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.
 
-Quotas do not nest, but a container that is older than teams may still run in a group like `q-shop/q-shop-eu`.
+Quotas do not nest, but a container that 0.1.0 started may still run in a group like `q-shop/q-shop-eu`.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def stated_team(teams: TeamsByName, stated: str) -> Team | None:
 
 
 def lacks_team(teams: TeamsByName, role: str, stated: str) -> bool:
-    """Returns whether a user or a socket states what fits no team, or is a deployer and states nothing."""
+    """Returns whether a user or a socket names an unknown team, or has the deploy role without a team."""
     if stated:
         return stated_team(teams, stated) is None
     return role == "deploy"

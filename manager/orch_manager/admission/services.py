@@ -38,7 +38,6 @@ from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
 from orch_manager.state import task_states
 from orch_manager.state.containers import is_stopped_container
-from orch_manager.state.image_platforms import with_old_form
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
@@ -133,10 +132,9 @@ def completed_spec(
 
 def respelled(spec: ServiceSpec, current: Service | None) -> ServiceSpec:
     """Returns a pinned spec in the spelling of the stored one, so that either client can redeploy a stack unchanged."""
-    if current is None:
+    if current is None or not current.stack_id:
         return spec
-    spec = with_old_form(spec, current.spec)
-    return with_current_spelling(spec, current.spec) if current.stack_id else spec
+    return with_current_spelling(spec, current.spec)
 
 
 def admit_services(

@@ -67,7 +67,7 @@ def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
                 names.add(name)
             elif version_has_run(version):
                 names.discard(name)
-    # The history may lack a completion. A service that another one waits for to complete is a one-shot task anyway.
+    # If others depend on a service with `service_completed_successfully`, it is a one-shot task, whatever its history.
     dependencies = [each for spec in specs.values() for each in spec.depends_on]
     for each in dependencies:
         is_awaited = each.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager.state.objects import copy_spec
 from orch_manager.store.schema import copy_of
 from orch_model.images.platforms import ANY_PLATFORM, ImagePlatform
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
-from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import Platform
 
 #: The platforms of one image. Empty if they are unknown.
@@ -32,9 +31,8 @@ def of_architecture(architecture: str) -> Platforms:
 
 
 def platforms_of(task: TaskSpec) -> Platforms:
-    """Returns the platforms of a task's image. An old spec may have only the image's architecture."""
-    recorded = tuple(ImagePlatform(each.os, each.architecture, each.variant) for each in task.image_platforms)
-    return recorded or of_architecture(task.placement.image_architecture)
+    """Returns the platforms of a task's image."""
+    return tuple(ImagePlatform(each.os, each.architecture, each.variant) for each in task.image_platforms)
 
 
 def set_platforms(task: TaskSpec, platforms: Platforms) -> None:
@@ -42,23 +40,11 @@ def set_platforms(task: TaskSpec, platforms: Platforms) -> None:
     task.ClearField("image_platforms")
     for each in platforms:
         task.image_platforms.add(os=each.os, architecture=each.architecture, variant=each.variant)
-    if task.placement.image_architecture:  # Clearing it would otherwise add an empty placement.
-        task.placement.image_architecture = ""
 
 
 def is_same_image(one: str, other: str) -> bool:
     """Returns whether two pins have the same digest. Clients differ in how they spell the repository."""
     return bool(one) and one.rpartition("@")[2] == other.rpartition("@")[2]
-
-
-def with_old_form(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
-    """Keeps a stored `image_architecture` while the image stays, so that a redeploy does not change the placement."""
-    architecture = stored.task.placement.image_architecture
-    if architecture and is_same_image(spec.task.container.image_digest, stored.task.container.image_digest):
-        spec = copy_spec(spec)
-        spec.task.ClearField("image_platforms")
-        spec.task.placement.image_architecture = architecture
-    return spec
 
 
 def with_platforms_of(service: Service, task: TaskSpec) -> Service:

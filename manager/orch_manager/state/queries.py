@@ -127,8 +127,6 @@ def redacted(item: StoreObject) -> Object:
     shown.CopyFrom(view)
     if isinstance(shown, Node):
         shown.certificate.ClearField("csr_pem")
-        # The spec may still have a reserved field. An update that sent it back would be refused.
-        shown.spec.DiscardUnknownFields()
         hide_consumers(shown, current_call().caller.may_see)
     elif not isinstance(shown, Task) or shown.spec.container.mounts:
         hide_passwords(shown)

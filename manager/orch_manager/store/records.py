@@ -118,7 +118,7 @@ def leave_out_inherited(change: StoreChange, service: Service) -> None:
 
 
 def leave_out_previous_spec(change: StoreChange, service: Service) -> None:
-    """Takes the spec of the previous revision out of a task's record. 0.1.0 cannot read the result."""
+    """Takes the spec of the previous revision out of a task's record."""
     part = change.object.task
     if part.HasField("spec") and part.spec == service.previous.spec.task:
         part.ClearField("spec")

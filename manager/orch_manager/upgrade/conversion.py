@@ -16,14 +16,17 @@ from orch_manager.store.errors import TransactionError
 from orch_manager.store.snapshot import read_snapshot
 from orch_manager.store.tables import State, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade import versions
+from orch_manager.upgrade import leftovers, versions
 from orch_manager.upgrade.checks import check_schema, stamp
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_proto.objects_pb2 import Cluster
 
 #: The steps, in order. Each writes with `create`, `update` and `delete`, and sees what the earlier steps have written.
 #: A step runs in a thread and may be repeated, so it must have no other effect.
-STEPS: Final[tuple[Callable[[Transaction], None], ...]] = ()
+STEPS: Final[tuple[Callable[[Transaction], None], ...]] = (
+    leftovers.convert_image_architectures,
+    leftovers.drop_node_policies,
+)
 
 
 def convert(transaction: Transaction) -> None:

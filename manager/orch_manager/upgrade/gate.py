@@ -32,6 +32,9 @@ SERVED_ON_OLD_FORM: Final = frozenset(
         # A client follows the change that the old leader has accepted, and that leader waits for a new unlock key.
         "Control/Watch",
         "Control/WaitSealed",
+        # `orch run` and `docker run` look up the owner of a network. Refusals go to the audit log.
+        "Control/ListTeams",
+        "Control/ReportRefusal",
         # The gateway keeps serving the web UI, and the Docker API from which proxies read their routes.
         "Control/ObjectEvents",
         "CA/IssueServerCertificate",

@@ -16,7 +16,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from orch_consensus.engine import Member, Role, Suffrage
-from orch_consensus.errors import MembershipError, ProposalError
+from orch_consensus.errors import MembershipError, ProposalError, StateUnsupported
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.store.store import Store
 from orch_manager.upgrade.conversion import convert
@@ -102,7 +102,7 @@ class Takeover:
             return True
         self._leader.postpone(
             "an upgrade is in progress, and the elected manager has not converted the state yet",
-            "try again soon; if this lasts, start and unlock all managers",
+            "try again soon; if this persists, start and unlock all managers",
         )
         loop = asyncio.get_running_loop()
         overdue_at_s = loop.time() + _TRANSFER_LIMIT_S
@@ -113,6 +113,9 @@ class Takeover:
                 await self._attempt(term, is_transfer_overdue=loop.time() > overdue_at_s)
             except (MembershipError, ProposalError) as error:
                 _log.warning("upgrade.retrying", reason=error)
+            except StateUnsupported as error:
+                self._leader.postpone(error.reason, error.advice)
+                await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             except Exception as error:  # This manager must keep voting and serving backups, whatever a step raises.
                 _log.exception("upgrade.conversion_failed", error)
                 self._leader.postpone(

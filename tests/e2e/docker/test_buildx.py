@@ -24,10 +24,9 @@ from support.cluster.node_registry import busybox_image, registry_on_first_node
 from support.cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, Result, on_node, wait_for
 from support.docker.clients import DockerCli, installed_client, user_env
 from support.images.archives import entry, tar
-from support.images.registries import USER
+from support.images.registries import USER, needs_registry
 
 pytestmark = pytest.mark.long
-needs_registry = pytest.mark.needs("docker-registry")
 
 
 @dataclass

@@ -237,7 +237,7 @@ def comparable(stored: ServiceSpec) -> ServiceSpec:
 
 
 def markers_of(name: str) -> list[pytest.MarkDecorator]:
-    """CI tries every valid row, but only a sample of the refusals, because those all take the same path."""
+    """CI tries every valid row, but only a sample of the refusals to save time."""
     if name in QUICK:
         return []
     if not ROWS[name].refusal or name in ("endless restart delay", "tiny limit", "capability"):

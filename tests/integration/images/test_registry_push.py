@@ -14,13 +14,12 @@ from orch_images.registry.push import push
 from orch_images.registry.settings import Settings
 from orch_images.store import ImageStore
 from support.images.archives import ARCHITECTURE, directory_entry, docker_save, entry, tar
-from support.images.registries import FaultyRegistry, RealRegistry, image
+from support.images.registries import FaultyRegistry, RealRegistry, image, needs_registry
 
 pytestmark = pytest.mark.needs("root")
 
 
 NONE = Settings()
-needs_registry = pytest.mark.needs("docker-registry")
 
 
 @pytest.fixture(autouse=True)

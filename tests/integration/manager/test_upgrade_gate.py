@@ -99,7 +99,7 @@ def test_a_failed_conversion_changes_nothing_and_is_retried(tmp_path: Path, monk
                 await write(stub, "refused")
             with monkeypatch.context() as patch, raises_with(orch.Unavailable, "orch node upgrade"), rpc_errors():
                 patch.setattr(gate, "_CONVERSION_WAIT_S", 0.05)
-                await stub.ListTeams(control.ListTeamsRequest())
+                await stub.ListLogins(control.ListLoginsRequest())
             assert await client.cluster.unlock_key() == ""
             await client.cluster.backup(backup := io.BytesIO())
             header, _items = read_snapshot(io.BytesIO(read_backup(io.BytesIO(backup.getvalue())).data))
@@ -108,7 +108,7 @@ def test_a_failed_conversion_changes_nothing_and_is_retried(tmp_path: Path, monk
             assert not manager.registry.is_leader
 
             steps.pop()
-            await stub.ListTeams(control.ListTeamsRequest())
+            await stub.ListLogins(control.ListLoginsRequest())
             assert manager.store.get(Config, "converted")
             await write(stub, "accepted")
             assert not await is_reported()

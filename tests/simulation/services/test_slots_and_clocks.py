@@ -21,7 +21,6 @@ from orch_rpc.errors import OrchError
 from support.simulation import bare_loops
 from support.simulation.shop_rig import FIRST, GLOBAL, V2, Cluster, deployed, programs, request, shop
 from support.simulation.virtual_time import LoopClock, run
-from support.tiers import sampled_in_ci
 
 ONE = "mode {replicated {replicas: 1}}"
 SLOW_STOP = "task {container {stop_grace_ms: 90000}}"
@@ -123,8 +122,8 @@ def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset
     run(scenario())
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("offset_ms", sampled_in_ci([HOUR_MS, -HOUR_MS], HOUR_MS))
+@pytest.mark.slow
+@pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
 def test_the_clock_may_step_inside_a_transaction(monkeypatch: pytest.MonkeyPatch, offset_ms: int) -> None:
     """Between whichever two readings the clock steps as an update starts, the new task waits for the old one."""
     read, readings_left = LoopClock.unix_ms, 0

@@ -22,6 +22,8 @@ from orch_support.clock import now_unix_ms
 from support.agent.scripted import play
 from support.agent.worker_rig import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
 
+pytestmark = pytest.mark.guarantee("containers run without managers")
+
 NOW_MS = 1_000_000_000
 RUNNING, READY = types.TASK_STATE_RUNNING, types.TASK_STATE_READY
 FAILED, SHUTDOWN = types.TASK_STATE_FAILED, types.TASK_STATE_SHUTDOWN

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.state import task_states
+from orch_manager.state.image_platforms import of_architecture, set_platforms
 from orch_model.services.constraints import ConstraintSyntaxError, parse
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
@@ -166,12 +167,12 @@ def test_a_node_must_run_one_platform_of_the_image(offered: str, reason: str) ->
 
 
 def test_image_architecture_restricts_nodes() -> None:
-    """A task whose spec has `image_architecture` runs only on that architecture, under either alias."""
+    """A task whose image has one architecture runs only on that architecture, under either alias."""
     arm = node("a")
     arm.description.platform.architecture = "aarch64"
     task = pending("1")
     for architecture, entry in (("arm64", "a"), ("amd64", "b"), ("", "a"), ("riscv64", ""), ("386", "b"), ("arm", "a")):
-        task.spec.placement.image_architecture = architecture
+        set_platforms(task.spec, of_architecture(architecture))
         assert where([task], cluster(arm, node("b", memory_mib=1))) == {entry: 1}
 
 
