@@ -283,6 +283,7 @@ def check_old_leader(playground: Playground, old: int) -> None:
     """The last old manager leads, heals and takes changes, also through a new manager."""
     new = min(MANAGERS - {old})
     playground.orch("config", "create", "halfway", "-", stdin="text", node=new)
+    assert playground.orch("run", "--rm", "test:1", "echo", "halfway", node=new).stdout == "halfway\n"
     status = playground.orch("status", ok=False, node=new).stdout
     assert f"node-{old} ({OLD_VERSION}), node-{WORKER} ({OLD_VERSION})" in status
     assert "orch node upgrade" in status
