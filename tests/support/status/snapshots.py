@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ClusterInfoResponse
-from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, Node, Service, Task
+from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent, ClusterInfoResponse
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, Node, Service, Stack, Task
 
 NOW = 1_800_000_000_000
 MINUTE = 60_000
@@ -37,8 +38,37 @@ def healthy(managers: int = 1, replicas: int = 3) -> Snapshot:
     return Snapshot(NOW, info, nodes, {}, {"s": service}, tasks)
 
 
+def restarting(
+    reason: types.FailureReason.ValueType = types.FAILURE_REASON_EXIT_CODE,
+    state: types.TaskState.ValueType = types.TASK_STATE_FAILED,
+) -> Snapshot:
+    """Returns a snapshot in which the task of slot 2 has failed, and its replacement waits."""
+    snapshot = healthy()
+    old, new = snapshot.tasks["t2"], Task()
+    new.CopyFrom(old)
+    new.id, new.restart_count, new.meta.created_at_unix_ms, new.not_before_unix_ms = "t4", 1, NOW, NOW + 5000
+    new.desired_state = new.status.state = types.TASK_STATE_READY
+    old.desired_state, old.status.state, old.status.reason = types.TASK_STATE_SHUTDOWN, state, reason
+    old.status.error, old.status.container.exit_code, old.status.container.started_at_unix_ms = "the error", 3, 1
+    event = ClusterEvent(object_id="t2", action="failed", output="last words", level=EVENT_LEVEL_FAILURE)
+    return replace(snapshot, tasks={**snapshot.tasks, "t4": new}, events=[event])
+
+
+def in_stack(snapshot: Snapshot) -> Snapshot:
+    """Puts all services into the stack `shop`. Its ID is `k`, and its version 2 was deployed an hour ago."""
+    stack = Stack(id="k", annotations={"name": "shop"}, current={"number": 2, "deployed_at_unix_ms": NOW - 60 * MINUTE})
+    for service in snapshot.services.values():
+        service.stack_id = stack.id
+    return replace(snapshot, stacks={stack.id: stack})
+
+
+def by_key(snapshot: Snapshot) -> dict[str, ClusterProblem]:
+    """Returns the problems by their keys. It copies the snapshot, whose cached properties may be out of date."""
+    return {problem.key: problem for problem in find_problems(replace(snapshot))}
+
+
 def only(snapshot: Snapshot) -> ClusterProblem:
-    (problem,) = find_problems(snapshot)
+    (problem,) = find_problems(replace(snapshot))
     return problem
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from itertools import permutations
 
 from orch import Examination
-from orch_model.status.diagnosis import Diagnosis
+from orch_model.status.diagnosis import Diagnosis, subnet_clashes
 from orch_model.status.network_problems import diagnose
 from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
+from orch_proto.objects_pb2 import Network, Node
 
 NAMES = ("a", "b", "c", "d")
 
@@ -185,3 +186,14 @@ def test_an_unhealthy_node_is_reported_with_its_own_reason() -> None:
         examination.unhealthy["a"] = "network process does not respond"
         finding = only(examination)
         assert (finding.names, finding.cause, finding.is_note) == (("a",), "network process does not respond", False)
+
+
+def test_a_subnet_that_hides_a_route_of_a_node_is_reported() -> None:
+    """The finding names the addresses that tasks cannot reach. A macvlan network shares the LAN's subnet by design."""
+    routes = {"a": "10.1.0.0/16", "b": "10.2.0.0/16"}
+    nodes = [Node(id=name, description={"routes": [route]}) for name, route in routes.items()]
+    ipam = {"pools": [{"subnet": "10.1.5.0/24"}]}
+    networks = [Network(spec={"driver": driver}, ipam=ipam) for driver in ("macvlan", "overlay")]
+    (finding,) = subnet_clashes(networks, nodes)
+    assert (finding.subject, finding.names) == ("subnet", ("a",))
+    assert "10.1.5.0/24" in finding.cause

@@ -18,26 +18,14 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.status.explanation import Kind, explain
 from orch_model.status.problems import NO_LEADER, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent
-from orch_proto.objects_pb2 import Service, Stack, Task, Wait
+from orch_proto.objects_pb2 import Service, Stack, Wait
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.version import VERSION
-from support.status.snapshots import MINUTE, NOW, healthy, only
-
-
-def restarting(reason: types.FailureReason.ValueType, state: types.TaskState.ValueType) -> Snapshot:
-    """Returns a snapshot in which the task of slot 2 has failed, and its replacement waits."""
-    snapshot = healthy()
-    old, new = snapshot.tasks["t2"], Task()
-    new.CopyFrom(old)
-    new.id, new.restart_count, new.meta.created_at_unix_ms, new.not_before_unix_ms = "t4", 1, NOW, NOW + 5000
-    new.desired_state = new.status.state = types.TASK_STATE_READY
-    old.desired_state, old.status.state, old.status.reason = types.TASK_STATE_SHUTDOWN, state, reason
-    old.status.error, old.status.container.exit_code, old.status.container.started_at_unix_ms = "the error", 3, 1
-    event = ClusterEvent(object_id="t2", action="failed", output="last words", level=EVENT_LEVEL_FAILURE)
-    return replace(snapshot, tasks={**snapshot.tasks, "t4": new}, events=[event])
+from support.status.snapshots import MINUTE, NOW, by_key, healthy, in_stack, only, restarting
 
 
 def test_one_or_three_managers_are_well_but_two_are_not() -> None:
@@ -432,3 +420,42 @@ def test_the_notice_of_a_failover_names_only_a_copy_that_exists() -> None:
     snapshot.info.left_behind_volumes.add(volume="data", node_id="n2", state=types.VOLUME_COPY_STATE_DIVERGED)
     (notice,) = (each for each in find_problems(snapshot) if "failed over" in each.summary)
     assert "in the diverged copy on node-2." in notice.advice
+
+
+def test_a_failed_deploy_is_offered_a_rollback_only_to_a_version_that_worked() -> None:
+    """A paused deploy counts as failed if the paused service has no stable revision of its own to return to."""
+    snapshot = in_stack(restarting())
+    stack, service = snapshot.stacks["k"], snapshot.services["s"]
+    stack.current.outcome = objects.RELEASE_OUTCOME_FAILED
+    assert "stack/shop/deploy" not in by_key(snapshot)
+    stack.history.add(number=1, outcome=objects.RELEASE_OUTCOME_SUCCEEDED, spec={"services": [service.spec]})
+    problem = by_key(snapshot)["stack/shop/deploy"]
+    assert (problem.caused_by, problem.command) == ("service/web/crash", "orch stack rollback shop")
+    stack.current.outcome, service.update_status.state = objects.RELEASE_OUTCOME_PAUSED, types.UPDATE_STATE_PAUSED
+    assert "stack/shop/deploy" in by_key(snapshot)
+    service.stable_revision = 1
+    assert "stack/shop/deploy" not in by_key(snapshot)
+
+
+def test_only_the_automatic_rollback_of_an_atomic_deploy_is_reported() -> None:
+    """If the automatic rollback was refused, the user has rolled back manually, and needs no notice."""
+    snapshot = in_stack(healthy())
+    stack = snapshot.stacks["k"]
+    stack.current.number, stack.current.restored_version = 3, 1
+    atomic = stack.history.add(number=2).atomic
+    assert not by_key(snapshot)
+    atomic.failure.at_unix_ms, atomic.failure.service, atomic.failure.reason = NOW, "web", "it crashed"
+    assert (only(snapshot).key, only(snapshot).cause) == ("stack/shop/deploy", "web: it crashed")
+    assert not by_key(replace(snapshot, now_unix_ms=NOW + defaults.STATUS_ROLLBACK_MS))
+    atomic.refusal = "a secret is missing"
+    assert not by_key(snapshot)
+
+
+def test_only_a_full_etcd_is_critical() -> None:
+    """Other findings remain warnings, even while etcd is full."""
+    snapshot = healthy()
+    for subject in ("space", "latency"):
+        snapshot.info.datastore.findings.add(subject=subject)
+    for is_full, critical in ((False, []), (True, ["cluster/etcd/space"])):
+        snapshot.info.datastore.full = is_full
+        assert [key for key, each in by_key(snapshot).items() if each.severity is Severity.CRITICAL] == critical

@@ -14,7 +14,14 @@ from orch_model.status.problems import find_problems
 from orch_model.status.request_problems import link_starved_checks, request_problems
 from orch_model.status.service_wording import rolled_back
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, FailingRoute, Service, Stack
+from orch_proto.objects_pb2 import (
+    CAUSE_FAILING_REQUESTS,
+    NODE_STATE_DOWN,
+    RELEASE_OUTCOME_SUCCEEDED,
+    FailingRoute,
+    Service,
+    Stack,
+)
 from orch_proto.types_pb2 import TASK_FINDING_THROTTLED
 from support.status.snapshots import MINUTE, NOW, healthy
 
@@ -148,3 +155,38 @@ def test_a_recent_update_is_not_blamed_for_the_outage_of_a_database() -> None:
     (consequence,) = request_problems(snapshot, [outage])
     assert "rollback" not in consequence.advice
     assert consequence.repair is None
+
+
+@pytest.mark.parametrize(
+    ("change", "command"),
+    [
+        (Service(stopped_since_unix_ms=NOW), "orch stack start"),
+        (Service(), "orch service scale shop_web=1"),
+    ],
+)
+def test_a_route_without_tasks_names_the_command_that_starts_them(change: Service, command: str) -> None:
+    """A stopped service needs another command than a service that is scaled to 0."""
+    snapshot = failing()
+    web = snapshot.services["s"]
+    web.failing_routes[0].cause, web.spec.mode.replicated.replicas = FailingRoute.CAUSE_NO_TASK, 0
+    web.MergeFrom(change)
+    (problem,) = request_problems(snapshot)
+    assert command in problem.advice
+
+
+@pytest.mark.parametrize(("topic", "is_cause"), [("placement", True), ("update", False), ("maximum", False)])
+def test_a_route_without_tasks_follows_from_a_warning_about_missing_tasks(topic: str, *, is_cause: bool) -> None:
+    """A paused update and the limit of autoscaling take no task away."""
+    snapshot = failing()
+    snapshot.services["s"].failing_routes[0].cause = FailingRoute.CAUSE_NO_TASK
+    other = ClusterProblem(f"service/shop_web/{topic}", Severity.WARNING, "service", "shop_web", "", "", stack="shop")
+    (problem,) = request_problems(snapshot, [other])
+    assert problem.caused_by == (other.key if is_cause else "")
+
+
+def test_errors_follow_from_the_update_that_they_have_failed() -> None:
+    """The user gets one notification, which offers the rollback."""
+    snapshot = failing()
+    snapshot.services["s"].trial.cause = CAUSE_FAILING_REQUESTS
+    requests, update = find_problems(snapshot)
+    assert (requests.caused_by, update.command) == (update.key, "orch service rollback shop_web")

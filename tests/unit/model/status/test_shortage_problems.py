@@ -103,3 +103,9 @@ def test_a_stack_is_not_well_while_the_disk_of_its_volume_is_full() -> None:
     moved.id, moved.node_id = "t2", "n1"
     moved.meta.created_at_unix_ms += 1
     assert not find_status(replace(snapshot, tasks={"t1": task, "t2": moved}), "shop")
+
+
+def test_a_size_is_rounded_to_the_largest_unit_that_leaves_two_digits() -> None:
+    """Rounding to a single digit could be wrong by a third."""
+    for amount, text in ((11 << 40, "11T"), (11 << 30, "11G"), (11 << 20, "11M"), (11 << 10, "11K")):
+        assert f"({text})" in only(_filled_by(Consumer(kind="logs", amount=amount + amount // 100))).cause

@@ -1,0 +1,230 @@
+"""What `orch status` says about services that lack replicas, wait for a dependency or have a failed update."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orch_model.status.problem import Repair, RepairKind, Severity
+from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Service
+from support.status.snapshots import MINUTE, NOW, by_key, healthy, in_stack, only, restarting
+
+
+def with_waiting_api(snapshot: Snapshot) -> Snapshot:
+    """Adds the service `api`, which has just begun to wait for `web`."""
+    api = Service(id="api", spec={"annotations": {"name": "api"}, "depends_on": [{"service": "web"}]})
+    api.wait.service, api.wait.since_unix_ms = "web", NOW
+    return in_stack(replace(snapshot, services={**snapshot.services, "api": api}))
+
+
+def unplaced(**refusal: Any) -> Snapshot:
+    """Returns a snapshot in which the scheduler has refused node-2 for the task of slot 2."""
+    snapshot = healthy()
+    task = snapshot.tasks["t2"]
+    task.node_id, task.status.state, task.status.unschedulable = "", types.TASK_STATE_PENDING, True
+    task.refusals.add(node_ids=["n2"], node_count=1, **refusal)
+    return snapshot
+
+
+@pytest.mark.parametrize(
+    ("change", "keys"),
+    [
+        (Service(pending_delete=True), []),
+        (Service(is_skipped=True), []),
+        (Service(stopped_since_unix_ms=NOW), ["stack/shop/stopped"]),
+        (Service(stopped_since_unix_ms=NOW, pending_delete=True), []),
+    ],
+)
+def test_a_crash_is_not_reported_for_a_service_that_should_not_run(change: Service, keys: list[str]) -> None:
+    """A stopped service only leaves a reminder on its stack."""
+    snapshot = in_stack(restarting())
+    snapshot.services["s"].MergeFrom(change)
+    assert list(by_key(snapshot)) == keys
+
+
+@pytest.mark.parametrize(
+    ("state", "restarts", "word"),
+    [
+        (types.TASK_STATE_FAILED, 1, "crashed"),
+        (types.TASK_STATE_FAILED, 2, "crashing"),
+        (types.TASK_STATE_COMPLETE, 1, "exited"),
+        (types.TASK_STATE_COMPLETE, 2, "exiting"),
+    ],
+)
+def test_exits_are_counted_from_the_second_one(state: Any, restarts: int, word: str) -> None:
+    """The summary tells a single exit from a loop, and a crash from an exit with code 0."""
+    snapshot = restarting(state=state)
+    snapshot.tasks["t4"].restart_count = restarts
+    problem = only(snapshot)
+    assert word in problem.summary
+    assert (f"{restarts} times" in problem.cause) == (restarts > 1)
+
+
+@pytest.mark.parametrize("run_ms", [0, 20_000])
+def test_a_crash_loop_ends_when_a_task_has_outlasted_its_predecessor_twice(run_ms: int) -> None:
+    """Otherwise an application that crashes regularly would be reported as recovered after every restart."""
+    snapshot = restarting()
+    old, new = snapshot.tasks["t2"], snapshot.tasks["t4"]
+    old.status.container.started_at_unix_ms, old.status.container.finished_at_unix_ms = NOW - run_ms, NOW
+    new.desired_state = new.status.state = types.TASK_STATE_RUNNING
+    new.restart_count, new.status.container.started_at_unix_ms = 2, NOW
+    end_ms = NOW + defaults.STATUS_SETTLE_MS + 2 * run_ms
+    assert only(replace(snapshot, now_unix_ms=end_ms - 1)).key == "service/web/crash"
+    assert not by_key(replace(snapshot, now_unix_ms=end_ms))
+
+
+def test_a_new_task_is_reported_at_once_if_it_fails_or_loses_its_node() -> None:
+    """Only a task that is still starting gets a grace period."""
+    snapshot = healthy()
+    task = snapshot.tasks["t2"]
+    task.meta.created_at_unix_ms, task.status.state = NOW, types.TASK_STATE_REJECTED
+    assert only(snapshot).key == "service/web/rejected"
+    task.status.state = types.TASK_STATE_PREPARING
+    assert not by_key(snapshot)
+    snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
+    assert by_key(snapshot)["service/web/node"].caused_by == "node/n2"
+
+
+@pytest.mark.parametrize(
+    ("state", "limit_ms", "severity"),
+    [
+        (types.TASK_STATE_PENDING, defaults.STATUS_UNASSIGNED_MS, Severity.CRITICAL),
+        (types.TASK_STATE_ASSIGNED, defaults.STATUS_STARTING_MS, Severity.WARNING),
+    ],
+)
+def test_a_task_gets_more_time_to_start_once_it_has_a_node(state: Any, limit_ms: int, severity: Severity) -> None:
+    """The node may have to pull a large image."""
+    snapshot = healthy(replicas=1)
+    task = snapshot.tasks["t1"]
+    task.status.state, task.meta.created_at_unix_ms = state, NOW
+    assert not by_key(replace(snapshot, now_unix_ms=NOW + limit_ms - 1))
+    problem = only(replace(snapshot, now_unix_ms=NOW + limit_ms))
+    assert (problem.key, problem.severity) == ("service/web/slow", severity)
+
+
+def test_a_task_that_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
+    """With the restart condition `none`, an exit with code 0 means that the work is done."""
+    snapshot = healthy()
+    snapshot.services["s"].spec.task.restart.condition = types.RESTART_CONDITION_NONE
+    task = snapshot.tasks["t2"]
+    task.desired_state, task.status.state = types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED
+    assert (only(snapshot).key, only(snapshot).task_id) == ("service/web/failed", "t2")
+    task.status.state = types.TASK_STATE_COMPLETE
+    assert not by_key(snapshot)
+
+
+def test_only_a_global_service_counts_surplus_tasks_as_wanted() -> None:
+    """The stable revision of a global service may run on more nodes than its new revision."""
+    snapshot = restarting()
+    service = snapshot.services["s"]
+    service.spec.mode.replicated.replicas = 1
+    assert "2 of 1" in only(snapshot).summary
+    getattr(service.spec.mode, "global").SetInParent()
+    service.global_nodes = 1
+    assert "2 of 2" in only(snapshot).summary
+
+
+@pytest.mark.parametrize(
+    ("name", "memory", "cpus", "ending"),
+    [
+        ("resource", 64 << 20, 0, "reserves 64 MiB)"),
+        ("resource", 0, 2, "reserves 2 CPUs)"),
+        ("resource", 64 << 20, 2, "reserves 64 MiB and 2 CPUs)"),
+        ("resource", 0, 0, "node-2: the reason"),
+        ("constraint", 64 << 20, 2, "node-2: the reason"),
+    ],
+)
+def test_reservations_are_named_if_a_node_lacks_room(name: str, memory: int, cpus: int, ending: str) -> None:
+    """The user needs the amounts to decide what to lower."""
+    snapshot = unplaced(filter=name, reason="the reason")
+    reserved = snapshot.tasks["t2"].spec.resources.reservations
+    reserved.memory_bytes, reserved.nano_cpus = memory, cpus * 10**9
+    assert by_key(snapshot)["service/web/placement"].cause.endswith(ending)
+
+
+@pytest.mark.parametrize(("name", "cause"), [("ready", "node/n2"), ("lost", "volume/n2/data")])
+def test_a_task_without_its_data_is_offered_a_failover_only_with_a_standby(name: str, cause: str) -> None:
+    """Without a standby the repair is a restore, whether the volume's node is down or has been removed."""
+    snapshot = unplaced(filter=name, volume="data")
+    snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
+    copy = {"id": "n2/data", "volume": "data", "node_id": "n2"}
+    if name == "lost":
+        snapshot.info.left_behind_volumes.add(**copy, state=types.VOLUME_COPY_STATE_LOST)
+    problem = by_key(snapshot)["service/web/volume"]
+    assert (problem.caused_by, problem.repair) == (cause, Repair(RepairKind.RESTORE_VOLUME, "data"))
+    snapshot.info.troubled_volumes.add(copy={**copy, "standby": {"node_id": "n3", "snapshot_id": "a"}})
+    assert by_key(snapshot)["service/web/volume"].repair == Repair(RepairKind.FAIL_OVER_VOLUME, "data")
+
+
+def test_an_automatic_rollback_is_reported_for_a_while_or_until_the_next_deploy() -> None:
+    """A rollback that the user asked for needs no notice."""
+    snapshot = in_stack(healthy())
+    status = snapshot.services["s"].update_status
+    status.state, status.started_at_unix_ms = types.UPDATE_STATE_ROLLBACK_COMPLETED, NOW
+    assert not by_key(snapshot)
+    status.is_automatic_rollback = True
+    assert only(snapshot).key == "service/web/update"
+    assert not by_key(replace(snapshot, now_unix_ms=NOW + defaults.STATUS_ROLLBACK_MS))
+    snapshot.stacks["k"].current.deployed_at_unix_ms = NOW + 1
+    assert not by_key(snapshot)
+
+
+def test_a_paused_update_is_offered_a_rollback_only_after_a_failure() -> None:
+    """If the user has paused the update, the command resumes it."""
+    snapshot = healthy()
+    service = snapshot.services["s"]
+    service.update_status.state, service.previous.outcome = types.UPDATE_STATE_PAUSED, objects.RELEASE_OUTCOME_SUCCEEDED
+    assert only(snapshot).repair == Repair(RepairKind.ROLL_BACK_SERVICE, "web")
+    service.update_status.paused_by = "alice"
+    assert (only(snapshot).repair, only(snapshot).command) == (None, "orch service resume web")
+
+
+def test_every_service_in_a_chain_of_dependencies_is_reported() -> None:
+    """A service that waits for a waiting service points to the crash at the start of the chain."""
+    snapshot = with_waiting_api(restarting())
+    proxy = Service(id="proxy", spec={"annotations": {"name": "proxy"}, "depends_on": [{"service": "api"}]})
+    proxy.wait.since_unix_ms = NOW
+    problems = by_key(replace(snapshot, services={**snapshot.services, "proxy": proxy}))
+    for key in ("service/api/dependency", "service/proxy/dependency"):
+        assert (problems[key].caused_by, problems[key].command) == ("service/web/crash", "orch explain web")
+
+
+def test_a_long_wait_for_a_healthy_dependency_is_a_warning_except_during_a_canary() -> None:
+    """A canary lasts until the user promotes it."""
+    snapshot = with_waiting_api(healthy())
+    assert not by_key(snapshot)
+    later = replace(snapshot, now_unix_ms=NOW + 60 * MINUTE)
+    assert (only(later).key, only(later).severity) == ("service/api/dependency", Severity.WARNING)
+    later.stacks["k"].current.outcome = objects.RELEASE_OUTCOME_CANARY
+    assert not by_key(later)
+
+
+@pytest.mark.parametrize(
+    ("change", "key"),
+    [
+        (Service(stopped_since_unix_ms=NOW), "stack/shop/stopped"),
+        (Service(wait={"reason": objects.WAIT_REASON_DATA}), "service/api/move"),
+    ],
+)
+def test_a_dependency_is_not_blamed_for_a_wait_with_another_reason(change: Service, key: str) -> None:
+    """Repairing the dependency would not start the service."""
+    snapshot = with_waiting_api(restarting())
+    snapshot.services["api"].MergeFrom(change)
+    assert set(by_key(snapshot)) == {"service/web/crash", key}
+
+
+def test_a_waiting_update_says_that_the_stable_revision_stays_in_use() -> None:
+    """That is not true of a new service, or of a job that runs once."""
+    snapshot = with_waiting_api(restarting())
+    api = snapshot.services["api"]
+    assert "stable revision" not in by_key(snapshot)["service/api/dependency"].advice
+    api.stable_revision, api.revision = 1, 2
+    assert "stable revision" in by_key(snapshot)["service/api/dependency"].advice
+    api.spec.mode.replicated_job.total_completions = 1
+    assert "stable revision" not in by_key(snapshot)["service/api/dependency"].advice
