@@ -136,7 +136,7 @@ async def test_a_failover_brings_back_missing_and_lost_data(world: World) -> Non
     assert new.node_id not in states(world)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @in_world
 async def test_a_failover_is_a_move_if_the_node_answers(world: World) -> None:
     """The old node becomes the standby, and its superseded copy goes."""
@@ -359,3 +359,14 @@ async def test_a_node_that_counts_as_up_but_does_not_answer_may_still_be_serving
     with patch.object(Transfer, "_listed", side_effect=[Unavailable("no answer")] * 2 + [[]] * 20):
         plan = await world.api.volumes.plan_failover(DATA)
     assert "may still be serving" in plan.summary
+
+
+@in_world
+async def test_the_plan_of_a_failover_says_when_the_node_fell_silent(world: World) -> None:
+    """The user compares that time with the snapshot's to estimate how many writes will be lost."""
+    old, _ = nodes(world)
+    old.lose_power()
+    lost_ms = world.manager.registry.clock.unix_ms()
+    await asyncio.sleep(60)
+    plan = await world.api.volumes.plan_failover(DATA)
+    assert any(f"heard at {backup_time(lost_ms - 1000 * seconds)}" in plan.summary for seconds in range(10))

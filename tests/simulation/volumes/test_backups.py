@@ -420,3 +420,14 @@ async def test_an_import_makes_a_backup_due(rig: Rig) -> None:
         await streams.run_unattended(api.transfer(streams, request).run(upload))
         await asyncio.sleep(10)
         assert rig.count(BackupCall.STEP_SAVE_VOLUMES) == count
+
+
+@with_target
+async def test_a_backup_that_is_still_running_does_not_stop_the_schedule(rig: Rig) -> None:
+    """A volume on another node is still saved every minute."""
+    other = database("logs", volume="shop_logs", on="node1")
+    rig.endless = {DATA: 1}
+    await rig.protect(database(volume="shop_data", on="node2"), other, cron="* * * * *")
+    rig.calls.clear()
+    await asyncio.sleep(120)
+    assert (rig.count(SAVE), rig.count(SAVE, "volumes/shop_logs")) == (0, 2)

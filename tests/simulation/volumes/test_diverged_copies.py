@@ -39,13 +39,14 @@ class WillingNodes(TransferStreams):
         yield end, VolumeReport()
 
 
-async def transfer(cluster: SimulatedCluster, kind: Any, target: str, *, name: str = "data", source: str = "") -> None:
-    """Runs a move or an import with --force."""
+async def transfer(
+    cluster: SimulatedCluster, kind: Any, target: str, *, name: str = "data", source: str = "", force: bool = True
+) -> str:
+    """Runs a move or an import, by default with --force. Returns everything that the client is told."""
     api = cluster.manager.control.transfers
     streams = WillingNodes(api.registry, api.broker)
-    request = VolumeTransfer(kind=kind, name=name, source=source, target=target, force=True)
-    async for _ in streams.run(api.transfer(streams, request).run(AsyncMock())):
-        pass
+    request = VolumeTransfer(kind=kind, name=name, source=source, target=target, force=force)
+    return "".join([str(output) async for output in streams.run(api.transfer(streams, request).run(AsyncMock()))])
 
 
 async def call_node2(cluster: SimulatedCluster, **call: Any) -> NodeCall:
@@ -363,3 +364,29 @@ def test_a_pod_follows_the_volume_of_its_sharer(partner: str) -> None:
         assert places(cluster) == places(cluster, "vpn") == ["node1"]
 
     simulated(scenario)()
+
+
+@simulated
+async def test_an_import_on_another_node_needs_force_to_replace_the_data(cluster: SimulatedCluster) -> None:
+    """The error names the node whose data would go out of use."""
+    with pytest.raises(FailedPrecondition, match=r"(?s)node2.*--force"):
+        await transfer(cluster, IMPORT, "node1", force=False)
+    assert set(copies(cluster)) == {"node2"}
+
+
+@simulated
+async def test_a_move_can_be_repeated_but_never_starts_from_a_stale_copy(cluster: SimulatedCluster) -> None:
+    """A client repeats a move whose outcome it has not learned."""
+    await transfer(cluster, MOVE, "node1", source="node2")
+    assert "already on node1" in await transfer(cluster, MOVE, "node1", source="node2")
+    with pytest.raises(FailedPrecondition, match="no current copy"):
+        await transfer(cluster, MOVE, "node0", source="node2")
+    assert (state(cluster, "node1"), state(cluster, "node2")) == (CURRENT, SUPERSEDED)
+
+
+@simulated
+async def test_a_move_says_that_it_replaces_a_stale_copy(cluster: SimulatedCluster) -> None:
+    """Moving a volume back needs no --force, although the node still has the old files."""
+    await transfer(cluster, MOVE, "node1")
+    cluster.agents[2].volumes.volumes.add(name="data", superseded_below=1)
+    assert "copy of data on node2 is replaced" in await transfer(cluster, MOVE, "node2", force=False)

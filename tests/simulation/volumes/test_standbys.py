@@ -13,7 +13,7 @@ from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.standbys.groups import group_of, record_standby
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id
-from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, new_copy, record_restored
+from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, new_copy, pass_on, record_restored
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, SnapshotCall
@@ -227,7 +227,7 @@ async def test_a_restored_state_deletes_nothing_that_it_does_not_know(pools: Poo
     assert pools.age_s() < PERIOD_S + 3
 
 
-@long
+@pytest.mark.slow
 @with_pools
 async def test_images(pools: Pools) -> None:
     """The standby's node gets a new image at once. If it cannot, the snapshots go on, and the record says so."""
@@ -348,3 +348,13 @@ async def test_a_node_that_is_silent_about_removed_keys_holds_up_no_standby(pool
         await pools.cluster.store.update(add_copies, reason="test")
         await asyncio.sleep(2 * PERIOD_S)
     assert pools.age_s() < PERIOD_S + 5
+
+
+@with_pools
+async def test_a_host_that_joins_again_keeps_only_its_own_standbys(pools: Pools) -> None:
+    """The host gets a new node ID, and a failover must look for the snapshot under that ID."""
+    await pools.deploy(wait_s=5)
+    for old_id, holder in (("node1", "node0"), ("node0", "new-node0")):
+        write = partial(pass_on, old_node_id=old_id, new_node_id=f"new-{old_id}")
+        await pools.cluster.store.update(write, reason="join")
+        assert pools.standby().node_id == holder

@@ -24,7 +24,7 @@ from orch_manager.state.protection import policies_of
 from orch_manager.state.volume_copies import CURRENT, copies_of
 from orch_manager.store.transaction import Transaction
 from orch_model.status.problems import ClusterProblem, find_problems
-from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, VolumeTransfer
+from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, RelayCall, VolumeReport
 from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
@@ -32,7 +32,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.node_rig import node, running_cluster
+from support.simulation.node_rig import DOWN_S, node, running_cluster
 from support.simulation.reports import snapshot
 from support.simulation.team_rig import DEPLOYER, call_as
 from support.simulation.virtual_time import run
@@ -321,3 +321,17 @@ async def test_a_new_volume_is_created_on_btrfs(rig: Rig) -> None:
     await rig.deploy(shop(database(on="node2"), other, data={}, **{"new-{{.Task.Slot}}": BTRFS}))
     (copy,) = copies_of(rig.cluster.store, "new-1")
     assert (copy.is_subvolume, copy.generation, rig.copy().is_subvolume) == (True, 0, False)
+
+
+@with_rig
+async def test_an_import_warns_that_it_gives_up_the_standby_of_a_dead_node(rig: Rig) -> None:
+    """The standby may have newer data than the archive, so the warning offers a failover instead."""
+    await rig.deploy(shop(data=STANDBY))
+    await rig.record_standby()
+    rig.cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    start = VolumeTransfer(kind=VolumeTransfer.KIND_IMPORT, name="data", target="node0", force=True)
+    messages = [TransferVolumeRequest(start=start), TransferVolumeRequest(input={"end_of_data": True})]
+    outputs = rig.cluster.manager.control.transfers.serve(AsyncMock(read=AsyncMock(side_effect=messages)))
+    warnings = [output.warning async for output in outputs]
+    assert any("orch volume failover data" in warning for warning in warnings)

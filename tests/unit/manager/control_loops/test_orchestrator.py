@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager.control_loops.orchestrator import slots
-from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
+from orch_manager.control_loops.orchestrator import rolling_update, slots
+from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired, SetPlacement
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
-from orch_proto.types_pb2 import RestartCondition, RestartPolicy
+from orch_proto.types_pb2 import CanaryStage, RestartCondition, RestartPolicy, UpdateState
 
 NOW_MS = 1_000_000_000
 
@@ -258,3 +258,47 @@ def test_conditions_and_attempts_decide_on_a_restart() -> None:
     assert not restart.decide_restart(history[3], history, limited, NOW_MS).restart
     limited.window_ms = 50_000
     assert restart.decide_restart(history[3], history, limited, NOW_MS).restart
+
+
+def updating(replicas: int) -> Service:
+    """Returns a service whose version 2 has been replacing the stable version 1 for an hour."""
+    web = service(replicas, version=2)
+    web.revision, web.stable_revision, web.previous.spec_version = 2, 1, 1
+    web.previous.spec.CopyFrom(web.spec)
+    web.update_status.state, web.update_status.started_at_unix_ms = (
+        UpdateState.UPDATE_STATE_UPDATING,
+        NOW_MS - 3_600_000,
+    )
+    return web
+
+
+def test_a_task_whose_node_meets_a_new_constraint_is_kept() -> None:
+    """The task takes on the new placement without a restart, and then counts as updated."""
+    web, kept = service(1), task("a", 1)
+    web.spec.task.placement.constraints.append("node.id==up")
+    decisions, _ = rolling_update.decide(ServiceContext(web, [kept], nodes(), NOW_MS))
+    assert decisions.actions == [SetPlacement(kept)]
+
+
+@pytest.mark.parametrize(("state", "is_offered"), [(task_states.STARTING, False), (task_states.RUNNING, True)])
+def test_a_canary_awaits_promotion_only_once_it_runs(state: int, *, is_offered: bool) -> None:
+    """The change of status is written once."""
+    web = updating(2)
+    web.update_status.canary = CanaryStage.CANARY_STAGE_STARTING
+    tasks = [task("canary", 1, state=state, version=2), task("stable", 2)]
+    _, change = rolling_update.decide(ServiceContext(web, tasks, nodes(), NOW_MS))
+    assert (change is not None and change.canary == CanaryStage.CANARY_STAGE_WAITING) == is_offered
+    web.update_status.canary = CanaryStage.CANARY_STAGE_WAITING
+    assert rolling_update.decide(ServiceContext(web, tasks, nodes(), NOW_MS))[1] is None
+
+
+def test_the_progress_deadline_of_a_replica_that_lacked_a_node_counts_from_its_placement() -> None:
+    """The wait for a node does not fail the update, but a task that hangs afterwards does."""
+    web, hanging = updating(1), task("a", 1, state=task_states.STARTING, version=2)
+    web.update_status.unplaced_before = 1
+    hanging.meta.created_at_unix_ms, hanging.meta.updated_at_unix_ms = web.update_status.started_at_unix_ms, NOW_MS
+    due_ms = NOW_MS + defaults.UPDATE_PROGRESS_DEADLINE_MS
+    assert rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms - 1))[1] is None
+    _, change = rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms))
+    assert change is not None
+    assert change.state == UpdateState.UPDATE_STATE_PAUSED

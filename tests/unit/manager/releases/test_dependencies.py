@@ -12,11 +12,15 @@ from orch_manager.control_loops.orchestrator.decisions import Create, ServiceCon
 from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacle, restarts_with, start_waiting
 from orch_manager.releases.revision_choice import serving_service
+from orch_manager.releases.service_outcomes import only_needs_time
+from orch_manager.releases.stops import with_start_checked
 from orch_manager.state import task_states
 from orch_model.services.modes import slot_of
-from orch_proto.objects_pb2 import Service, Task, Wait
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import Service, Stack, Task, Wait
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, RestartCondition, UpdateState
+from support.manager.states import state_of
 
 STARTED = DependencyCondition.DEPENDENCY_CONDITION_STARTED
 HEALTHY = DependencyCondition.DEPENDENCY_CONDITION_HEALTHY
@@ -219,3 +223,68 @@ def test_dependencies_are_deployed_first() -> None:
     ]
     assert restarts_with([Dependency(service="c", restart=True)], {"c"})
     assert not restarts_with([Dependency(service="c")], {"c"})
+
+
+def starting(*dependencies: Dependency) -> Service:
+    """Returns a stable service for which the user has just run `orch stack start`."""
+    web = service("web", 1, *dependencies)
+    web.stable_revision, web.wait.reason = web.revision, objects.WAIT_REASON_START
+    return web
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state", "waits"),
+    [
+        (objects.RELEASE_OUTCOME_IN_PROGRESS, task_states.STARTING, True),
+        (objects.RELEASE_OUTCOME_SUCCEEDED, task_states.RUNNING, True),
+        (objects.RELEASE_OUTCOME_FAILED, task_states.STARTING, False),
+        (objects.RELEASE_OUTCOME_SUCCEEDED, None, False),
+    ],
+)
+def test_a_start_waits_only_for_a_migration_that_is_making_progress(
+    outcome: objects.ReleaseOutcome.ValueType, state: int | None, *, waits: bool
+) -> None:
+    """A migration that has failed or has no task would keep the stable revision down for ever."""
+    db, web = service("db"), starting(on(COMPLETED))
+    db.outcome, db.spec.task.restart.condition = outcome, RestartCondition.RESTART_CONDITION_NONE
+    tasks = [task(1, state)] if state else []
+    for each in tasks:
+        each.service_id = db.id
+    checked = with_start_checked(state_of(db, web, *tasks), web, lambda _name: found(db, tasks))
+    assert checked.HasField("wait") == waits
+
+
+@pytest.mark.parametrize(
+    ("outcome", "waits"),
+    [
+        (objects.RELEASE_OUTCOME_IN_PROGRESS, True),
+        (objects.RELEASE_OUTCOME_FAILED, False),
+        (objects.RELEASE_OUTCOME_PAUSED, False),
+    ],
+)
+def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
+    outcome: objects.ReleaseOutcome.ValueType, *, waits: bool
+) -> None:
+    """Its successor does not work, so nothing else would serve."""
+    web = starting()
+    web.stack_id, web.is_retiring = "shop", True
+    state = state_of(web, Stack(id="shop", current={"outcome": outcome}))
+    assert with_start_checked(state, web, lambda _name: None).HasField("wait") == waits
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        Service(stopped_since_unix_ms=1),
+        Service(outcome=objects.RELEASE_OUTCOME_PAUSED),
+        Service(wait={"message": "waits"}),
+        Service(fault="a bug"),
+        Service(trial={"cause": objects.CAUSE_CRASH_LOOP}),
+    ],
+)
+def test_a_service_that_is_held_back_or_failing_is_not_expected_to_start(change: Service) -> None:
+    """Otherwise a deploy would keep excusing the crashes of other services while it waits for this one."""
+    db = service("db")
+    assert only_needs_time(state_of(db), db)
+    db.MergeFrom(change)
+    assert not only_needs_time(state_of(db), db)

@@ -197,3 +197,11 @@ def test_a_subnet_that_hides_a_route_of_a_node_is_reported() -> None:
     (finding,) = subnet_clashes(networks, nodes)
     assert (finding.subject, finding.names) == ("subnet", ("a",))
     assert "10.1.5.0/24" in finding.cause
+
+
+def test_a_stopped_daemon_names_every_node_that_can_ping_its_host() -> None:
+    """The list tells the user which network paths still work."""
+    for names, listed in ((("a", "b"), "from b:"), (NAMES, "from b, c and d:")):
+        examination = healthy(names)
+        examination.nodes[0].answers = False
+        assert listed in only(examination).cause
