@@ -13,6 +13,7 @@ import pytest
 
 from orch_manager.api.volume_transfers.transfer import Transfer
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, copies_of, held_copies
+from orch_manager.store.changes import Event
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
@@ -370,3 +371,14 @@ async def test_the_plan_of_a_failover_says_when_the_node_fell_silent(world: Worl
     await asyncio.sleep(60)
     plan = await world.api.volumes.plan_failover(DATA)
     assert any(f"heard at {backup_time(lost_ms - 1000 * seconds)}" in plan.summary for seconds in range(10))
+
+
+@in_world
+async def test_a_moved_volume_is_never_without_a_standby(world: World) -> None:
+    """The old node has the last snapshot, so it becomes the standby in the write that completes the move."""
+    old, new = nodes(world)
+    with world.store.watch(VolumeCopy) as watch:
+        await world.move_volume(DATA, new.node_id)
+        written = [event.new for event in watch.drain() if isinstance(event, Event) and event.new]
+    moved = [copy for copy in written if (copy.node_id, copy.state) == (new.node_id, CURRENT)]
+    assert {copy.standby.node_id for copy in moved} == {old.node_id}

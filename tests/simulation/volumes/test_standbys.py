@@ -358,3 +358,14 @@ async def test_a_host_that_joins_again_keeps_only_its_own_standbys(pools: Pools)
         write = partial(pass_on, old_node_id=old_id, new_node_id=f"new-{old_id}")
         await pools.cluster.store.update(write, reason="join")
         assert pools.standby().node_id == holder
+
+
+@with_pools
+async def test_a_new_service_that_mounts_the_volume_moves_its_standby(pools: Pools) -> None:
+    """After a failover, every service that mounts the volume must be able to run on the standby's node."""
+    await pools.deploy(wait_s=5)
+    assert pools.standby().node_id == "node0"
+    dump = database("dump")
+    dump.task.placement.constraints.append("node.id!=node0")
+    await pools.deploy(database(), dump, wait_s=2 * PERIOD_S)
+    assert pools.standby().node_id == "node1"

@@ -459,3 +459,30 @@ def test_only_a_full_etcd_is_critical() -> None:
     for is_full, critical in ((False, []), (True, ["cluster/etcd/space"])):
         snapshot.info.datastore.full = is_full
         assert [key for key, each in by_key(snapshot).items() if each.severity is Severity.CRITICAL] == critical
+
+
+def test_a_failover_is_reported_after_other_events() -> None:
+    """The notice is the only sign that writes were lost. It ends after a fixed time."""
+    failover = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW)
+    snapshot = replace(healthy(), events=[ClusterEvent(action="down"), failover])
+    assert only(snapshot).name == "data"
+    assert not by_key(replace(snapshot, now_unix_ms=NOW + defaults.STATUS_FAILOVER_MS + 1))
+
+
+def test_ignored_devices_are_reported_only_while_their_node_is_up() -> None:
+    """Once the node is down, its outage is the only problem, with the reason that the leader has recorded."""
+    snapshot = healthy(replicas=0)
+    node = snapshot.nodes["n1"]
+    node.description.device_problems.append("gpu.json is invalid")
+    assert (only(snapshot).key, only(snapshot).cause) == ("node/n1/cdi", "gpu.json is invalid")
+    node.status.state, node.status.message = objects.NODE_STATE_DOWN, "no heartbeat"
+    assert (only(snapshot).key, only(snapshot).cause) == ("node/n1", "no heartbeat")
+
+
+def test_a_diverged_copy_is_told_apart_from_an_orphaned_one() -> None:
+    """A diverged copy may have writes that the current copy lacks."""
+    snapshot = healthy()
+    kept = snapshot.info.left_behind_volumes.add(volume="data", state=types.VOLUME_COPY_STATE_LEFT_BEHIND)
+    assert "diverged" not in only(snapshot).summary
+    kept.state = types.VOLUME_COPY_STATE_DIVERGED
+    assert "diverged" in only(snapshot).summary

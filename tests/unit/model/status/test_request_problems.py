@@ -190,3 +190,12 @@ def test_errors_follow_from_the_update_that_they_have_failed() -> None:
     snapshot.services["s"].trial.cause = CAUSE_FAILING_REQUESTS
     requests, update = find_problems(snapshot)
     assert (requests.caused_by, update.command) == (update.key, "orch service rollback shop_web")
+
+
+def test_a_restart_is_advised_only_for_an_application_that_hangs() -> None:
+    """An application that answers with errors has logged them, so the advice is to read its output."""
+    snapshot = failing()
+    for cause, is_advised in ((FailingRoute.CAUSE_NO_ANSWER, True), (FailingRoute.CAUSE_ERROR_STATUS, False)):
+        snapshot.services["s"].failing_routes[0].cause = cause
+        (problem,) = request_problems(snapshot)
+        assert ("orch service restart shop_web" in problem.advice) == is_advised

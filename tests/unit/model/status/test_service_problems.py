@@ -115,6 +115,8 @@ def test_a_task_that_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
     task = snapshot.tasks["t2"]
     task.desired_state, task.status.state = types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED
     assert (only(snapshot).key, only(snapshot).task_id) == ("service/web/failed", "t2")
+    task.restart_count = 2
+    assert "3 times" in only(snapshot).cause
     task.status.state = types.TASK_STATE_COMPLETE
     assert not by_key(snapshot)
 
@@ -228,3 +230,30 @@ def test_a_waiting_update_says_that_the_stable_revision_stays_in_use() -> None:
     assert "stable revision" in by_key(snapshot)["service/api/dependency"].advice
     api.spec.mode.replicated_job.total_completions = 1
     assert "stable revision" not in by_key(snapshot)["service/api/dependency"].advice
+
+
+def test_a_rollback_names_the_error_rate_that_caused_it() -> None:
+    """A service that is in no pod is not told that its pod failed."""
+    snapshot = healthy()
+    service = snapshot.services["s"]
+    status = service.update_status
+    status.state, status.started_at_unix_ms = types.UPDATE_STATE_ROLLBACK_COMPLETED, NOW
+    status.is_automatic_rollback = True
+    assert "pod" not in only(snapshot).cause
+    service.trial.figures.errors, service.trial.figures.requests = 40, 50
+    assert "40 of 50" in only(snapshot).cause
+
+
+def test_a_scheduled_job_is_reported_if_a_run_fails_or_holds_up_the_next() -> None:
+    """A run that only just overlaps the next one is tolerated."""
+    job = Service(id="s", spec={"annotations": {"name": "dump"}, "schedule": {"cron": "@hourly"}})
+    job.spec.mode.replicated_job.total_completions = 1
+    snapshot = replace(healthy(replicas=0), services={"s": job})
+    run = job.job_status.runs.add(number=1, outcome=objects.RUN_OUTCOME_RUNNING, started_at_unix_ms=NOW - 60 * MINUTE)
+    job.job_status.runs.add(outcome=objects.RUN_OUTCOME_SKIPPED, due_unix_ms=NOW)
+    assert not by_key(snapshot)
+    later = replace(snapshot, now_unix_ms=NOW + defaults.STATUS_STARTING_MS)
+    assert "orch service restart dump" in by_key(later)["service/dump/run"].advice
+    run.outcome = objects.RUN_OUTCOME_FAILED
+    job.job_status.trouble.CopyFrom(run)
+    assert "orch job run dump" in by_key(later)["service/dump/run"].advice

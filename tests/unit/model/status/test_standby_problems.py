@@ -6,6 +6,7 @@ import pytest
 
 from orch_model.status.problems import NO_LEADER, Severity
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.copies import confirm_command
 from orch_proto.objects_pb2 import NODE_STATE_DOWN
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from support.status.snapshots import MINUTE, NOW, by_key, healthy, only
@@ -79,3 +80,32 @@ def test_a_missing_leader_is_critical_for_volumes_with_automatic_failover() -> N
     snapshot.info.no_leader_for_ms = 1
     problem = by_key(snapshot)["volume/data/lease"]
     assert (problem.severity, problem.caused_by) == (Severity.CRITICAL, NO_LEADER)
+
+
+@pytest.mark.parametrize("has_lease_ended", [False, True])
+def test_a_blocked_failover_says_whether_the_old_node_is_fenced(*, has_lease_ended: bool) -> None:
+    """Until its lease has ended, the old node may still be serving."""
+    snapshot = healthy()
+    snapshot.info.failover_troubles.add(volume="data", node_id="n1", is_due=True, has_lease_ended=has_lease_ended)
+    assert ("lease" in only(snapshot).summary) == has_lease_ended
+
+
+def test_an_unconfirmed_copy_without_a_standby_names_the_command_that_confirms_it() -> None:
+    """No snapshot is taken until the user has confirmed the copy."""
+    snapshot = with_standbys(data=0)
+    copy = snapshot.info.troubled_volumes[0].copy
+    copy.is_unconfirmed, copy.standby.snapshot_id = True, ""
+    assert confirm_command("data", "node-1") in only(snapshot).advice
+
+
+def test_a_failed_conversion_to_btrfs_names_the_error_and_the_retry() -> None:
+    """A retry stops the tasks that mount the volume, so its command is only in the advice."""
+    snapshot = with_standbys(data=0)
+    volume = snapshot.info.troubled_volumes[0]
+    volume.needs_conversion = True
+    volume.copy.conversion_failure.why, volume.copy.conversion_failure.advice = "the disk is full", "make room"
+    problem = only(snapshot)
+    assert "not on btrfs" in problem.summary
+    assert "the disk is full" in problem.cause
+    assert problem.advice.startswith("Make room.")
+    assert "orch volume move data node-1" in problem.advice
