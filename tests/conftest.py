@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from pytest_timeout import is_debugging
 
 from support import process_state
 from support.cluster.playground_driver import DATASTORE
@@ -49,6 +50,8 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
     descriptors = request.session.stash[_DESCRIPTORS]
     before = process_state.snapshot(descriptors)
     yield
+    if is_debugging():  # A debugger installs its own signal handlers.
+        return
     after = process_state.snapshot(descriptors)
     changed = [name for name in before | after if before.get(name) != after.get(name)]
     assert not changed, f"the test changed its own process ({', '.join(changed)}): use monkeypatch or in_child"

@@ -32,11 +32,14 @@ fi
 source tests/scripts/groups.sh
 pytest_arguments=("$@")
 
+# They share the cache of plain pytest, so that `pytest --lf` repeats their failures.
+unit_tests() { test_group unit -o cache_dir=.pytest_cache "$@"; }
+
 if [ -n "$quick" ]; then
   deploy/prepare-host.sh --python-only
   use_venv
   group "static checks" tests/scripts/lint.sh
-  test_group unit
+  unit_tests
 else
   deploy/prepare-host.sh --tests
   tests/scripts/install-clients.sh
@@ -44,7 +47,7 @@ else
   # At the lowest priority a test may wait long for a core, hence the timeout.
   in_background test_group simulation "${simulated[@]}" --tier default --timeout 3000 "${on_two_cores[@]}"
   group "static checks" tests/scripts/lint.sh
-  test_group unit --tier fast --tier default
+  unit_tests --tier fast --tier default
   root_group "nodes and clusters" "${real[@]}" --tier default
   finish_background
 fi

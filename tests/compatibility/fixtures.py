@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import lzma
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -15,7 +17,13 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 import orch
+from orch_consensus.engine import Observer
+from orch_manager import engines
+from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import StoreObject
+from orch_manager.store.store import Store
+from orch_manager.upgrade.checks import check_schema
+from orch_rpc.backups import Backup, read_backup
 from support.cluster.playground_driver import Playground
 
 DIRECTORY = Path(__file__).parent
@@ -51,6 +59,21 @@ class Release:
 
 #: The releases whose state this version reads. Earlier ones keep their stack files, and what tests of refusals need.
 RELEASES = [Release(path.parent) for path in sorted(DIRECTORY.glob("*/protocol.binpb"))]
+
+
+def backup_of(release: Release) -> Backup:
+    return read_backup(io.BytesIO((release.directory / "cluster.backup").read_bytes()))
+
+
+@asynccontextmanager
+async def running_store(release: Release, directory: Path) -> AsyncIterator[Store]:
+    make_engine = engines.engine_factory(directory, None, parse_key(release.expected["unlock_key"]))
+    store = Store(lambda machine: make_engine(machine, Observer()), check_schema=check_schema)
+    try:
+        await store.start()
+        yield store
+    finally:
+        await store.stop()
 
 
 def wiki_status(cluster: Playground, credentials: str) -> str:

@@ -9,14 +9,12 @@ import lzma
 import subprocess
 import sys
 from base64 import b64decode
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
 import orch
-from compatibility.fixtures import DIRECTORY, Release
+from compatibility.fixtures import DIRECTORY, Release, backup_of, running_store
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 from orch_consensus.engine import Member, Observer
 from orch_consensus.errors import StateUnsupported
@@ -32,12 +30,11 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.upgrade import conversion, versions
-from orch_manager.upgrade.checks import check_schema
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Config, Service
+from orch_proto.objects_pb2 import Cluster, Config, Service, Task
 from orch_raft.storage import bootstrap_cluster
-from orch_rpc.backups import Backup, read_backup
+from orch_rpc.backups import read_backup
 from orch_rpc.errors import InvalidArgument
 from orch_rpc.identity import IdentityStore
 from orch_support.cancellation import TaskGroup
@@ -48,21 +45,6 @@ from support.manager.manager_cluster import until
 pytestmark = pytest.mark.guarantee("upgrades keep containers running")
 PREVIOUS, TOO_OLD = Release(DIRECTORY / PREVIOUS_RELEASE), Release(DIRECTORY / "0.1.0")
 REFUSAL = r"orch 0\.1\.0.*nothing was changed.*orch 0\.2\.0"
-
-
-def backup_of(release: Release) -> Backup:
-    return read_backup(io.BytesIO((release.directory / "cluster.backup").read_bytes()))
-
-
-@asynccontextmanager
-async def running_store(release: Release, directory: Path) -> AsyncIterator[Store]:
-    make_engine = engines.engine_factory(directory, None, parse_key(release.expected["unlock_key"]))
-    store = Store(lambda machine: make_engine(machine, Observer()), check_schema=check_schema)
-    try:
-        await store.start()
-        yield store
-    finally:
-        await store.stop()
 
 
 def without_stamp(reader: StoreReader) -> dict[tuple[str, str], bytes]:
@@ -107,6 +89,15 @@ def test_an_empty_conversion_changes_no_stored_object(tmp_path: Path, monkeypatc
                     assert all(each.stable_revision == int(recorded[each.id]) for each in converted.all(Service))
 
     asyncio.run(scenario())
+
+
+def test_the_real_steps_keep_every_service_and_task() -> None:
+    """A task that the conversion dropped or moved would be restarted. Test each new step on this state, too."""
+    state = conversion.read_converted(backup_of(PREVIOUS).data, PREVIOUS.expected["unix_ms"])
+    recorded = PREVIOUS.expected["objects"]
+    assert {service.id for service in state.all(Service)} == recorded["Service"].keys()
+    nodes = {task_id: task.get("node_id", "") for task_id, task in recorded["Task"].items()}
+    assert {task.id: task.node_id for task in state.all(Task)} == nodes
 
 
 def test_the_steps_follow_the_new_version_in_one_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

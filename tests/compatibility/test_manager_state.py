@@ -7,8 +7,6 @@ import json
 import lzma
 import tempfile
 from base64 import b64decode
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -21,11 +19,12 @@ from compatibility.fixtures import (
     VARIABLES,
     Release,
     as_json,
+    backup_of,
     by_kind,
     losses,
     read_history,
+    running_store,
 )
-from orch_consensus.engine import Observer
 from orch_etcd import directory as etcd_directory
 from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
@@ -35,12 +34,11 @@ from orch_manager.clock import SystemClock
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS
-from orch_manager.store.store import Store
+from orch_manager.upgrade import conversion
 from orch_proto.control_pb2 import CHANGE_KIND_NONE
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Secret
 from orch_proto.version import VERSION
-from orch_rpc.backups import read_backup
 from orch_rpc.certificates import is_issued_by
 from orch_rpc.channels import is_listening
 from orch_rpc.identity import IdentityStore
@@ -64,16 +62,6 @@ class RecordedClock(SystemClock):
 
 def engine_of(release: Release, directory: Path) -> engines.EngineFactory:
     return engines.engine_factory(directory, None, parse_key(release.expected["unlock_key"]))
-
-
-@asynccontextmanager
-async def running_store(release: Release, directory: Path) -> AsyncIterator[Store]:
-    store = Store(lambda machine: engine_of(release, directory)(machine, Observer()))
-    try:
-        await store.start()
-        yield store
-    finally:
-        await store.stop()
 
 
 async def stored_objects(release: Release, directory: Path) -> dict[str, dict[str, Any]]:
@@ -117,10 +105,10 @@ def test_etcd_prefix(release: Release, tmp_path: Path) -> None:
     assert_same_objects(release.expected["etcd_objects"], found)
 
 
-def test_backup(release: Release, tmp_path: Path) -> None:
+def test_backup(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restore has the recorded objects, apart from roles and join tokens, and a CA that the nodes trust."""
-    with (release.directory / "cluster.backup").open("rb") as file:
-        restored = restore.restore(read_backup(file), release.expected["unix_ms"])
+    monkeypatch.setattr(conversion, "STEPS", ())  # They change objects on purpose, and have tests of their own.
+    restored = restore.restore(backup_of(release), release.expected["unix_ms"])
     asyncio.run(restore.write(restored, tmp_path / "restored", "", DatastoreSpec(), overwrite=False))
     found = asyncio.run(stored_objects(release, tmp_path / "restored"))
     nodes = {key: {"description": node["description"]} for key, node in release.expected["objects"]["Node"].items()}
@@ -150,8 +138,7 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
     async def scenario(run_dir: Path) -> None:
         directory, key = state / "manager", parse_key(release.expected["unlock_key"])
         if source == "backup":
-            with (release.directory / "cluster.backup").open("rb") as file:
-                restored = restore.restore(read_backup(file), release.expected["unix_ms"])
+            restored = restore.restore(backup_of(release), release.expected["unix_ms"])
             directory = tmp_path / "restored"
             await restore.write(restored, directory, "", DatastoreSpec(), overwrite=False)
         options = ManagerOptions(

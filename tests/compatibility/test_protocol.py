@@ -22,7 +22,8 @@ def protocol_of(release: Release) -> FileDescriptorSet:
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_stored_messages_are_unchanged(release: Release) -> None:
     """None of their fields and enum values is removed, renumbered, retyped or renamed."""
-    assert not broken_storage(protocol_of(release), current())
+    broken = broken_storage(protocol_of(release), current())
+    assert not broken, "keep a stored field until after the next feature release, so that the conversion can read it"
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)

@@ -45,7 +45,7 @@ group() {
 }
 
 # test_group NAME ARGUMENT...: a group that runs pytest, through the command in $wrapper if that is set.
-# Its own cache keeps --lf working.
+# Its own cache keeps --lf working, although groups run at the same time.
 test_group() {
   group "$1" ${wrapper:-} python -m pytest --junit-xml="$reports/$1.xml" -o "cache_dir=.pytest_cache/$1" \
     "${@:2}" "${pytest_arguments[@]}"

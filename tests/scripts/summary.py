@@ -51,7 +51,11 @@ def slowest_tests(directory: Path) -> list[tuple[float, str]]:
 
 
 def _name(case: ET.Element) -> str:
-    return f"{case.get('classname')}::{case.get('name')}"
+    """Returns a test's name in the form that pytest accepts as an argument."""
+    module, name = case.get("classname"), case.get("name", "")
+    if not module:  # The report is about a file that could not be collected.
+        return name
+    return f"{module.replace('.', '/')}.py::{name}"
 
 
 def _duration(seconds: int) -> str:

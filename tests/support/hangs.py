@@ -19,6 +19,7 @@ import pytest
 #: Set once a test has used up its time.
 _IS_OVERDUE = pytest.StashKey[threading.Event]()
 _HAS_ENDED = pytest.StashKey[threading.Event]()
+_IS_DEBUGGING = pytest.StashKey[bool]()
 _STDERR = pytest.StashKey[int]()
 #: The watchdog must notice the end of the time before pytest-timeout interrupts the test.
 _LEAD_S = 0.5
@@ -48,8 +49,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:
     """Starts a watchdog beside pytest-timeout's own timer."""
-    if not item.config.getoption("usepdb"):
-        threading.Thread(target=_watch, args=(item, settings.timeout), name="watchdog", daemon=True).start()
+    threading.Thread(target=_watch, args=(item, settings.timeout), name="watchdog", daemon=True).start()
+
+
+def pytest_enter_pdb(config: pytest.Config) -> None:
+    """Switches the watchdog off, because a test that waits in the debugger does not hang."""
+    config.stash[_IS_DEBUGGING] = True
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -61,7 +66,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def _watch(item: pytest.Item, timeout_s: float) -> None:
     has_ended = item.stash[_HAS_ENDED]
-    if has_ended.wait(timeout_s - _LEAD_S):
+    if has_ended.wait(timeout_s - _LEAD_S) or _IS_DEBUGGING in item.config.stash:
         return
     item.stash[_IS_OVERDUE].set()
     # This makes pytest tear down the shared fixtures too.

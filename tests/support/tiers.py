@@ -56,7 +56,8 @@ def sampled_in_ci(cases: Iterable[object], *chosen: object) -> list[object]:
 
 
 def _has_paths(config: pytest.Config) -> bool:
-    return config.args_source is pytest.Config.ArgsSource.ARGS
+    """Returns whether the user has chosen where to look for tests, with arguments or by changing the directory."""
+    return config.args_source is not pytest.Config.ArgsSource.TESTPATHS
 
 
 def _selected_tiers(config: pytest.Config) -> list[Tier]:
@@ -84,7 +85,8 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object
     """Makes plain ``pytest`` use all cores and keep a report. As `addopts`, these would also apply to a single test."""
     option = config.option
     if not (_has_paths(config) or option.collectonly or hasattr(config, "workerinput")):
-        if option.numprocesses is None:
+        # Worker processes would hide the output that -s asks for, and cannot stop at a breakpoint.
+        if option.numprocesses is None and option.capture != "no":
             option.numprocesses, option.dist = "auto", "worksteal"
         report = config.rootpath / "build/test-reports/pytest.xml"
         nearest_existing = next(path for path in (report, *report.parents) if path.exists())
@@ -94,7 +96,7 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object
 
 
 def pytest_report_header(config: pytest.Config) -> str:
-    return f"tiers: {', '.join(_selected_tiers(config))} (choose others with --tier)"
+    return f"tiers: {', '.join(_selected_tiers(config))} (pass paths or --tier to run other tests)"
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -109,13 +111,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(least_s), append=False)
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
+def pytest_itemcollected(item: pytest.Item) -> None:
     """Skips a test if something that its `needs` markers name is missing."""
-    for marker in item.iter_markers("needs"):
+    for marker in list(item.iter_markers("needs")):
         for requirement in marker.args:
             is_met = os.geteuid() == 0 if requirement == "root" else shutil.which(requirement) is not None
             if not is_met:
-                pytest.skip(f"needs {requirement}")
+                item.add_marker(pytest.mark.skip(reason=f"needs {requirement}"))
 
 
 @pytest.hookimpl(wrapper=True)

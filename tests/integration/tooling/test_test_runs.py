@@ -68,7 +68,7 @@ def run_groups(directory: Path, tests: str, script: str) -> tuple[int, list[str]
 def test_a_hang_fails_only_its_own_test(tmp_path: Path, distribution: str) -> None:
     """Its shared fixtures are torn down, and the other tests run in a new process."""
     result = run_groups(tmp_path, HANGING.format(caught=""), f"test_group one $1 -n 1 --dist {distribution}")
-    assert result == (1, ["FAILED test_it::test_hangs", "FAILED: 2 passed, 1 failed, 0 skipped"])
+    assert result == (1, ["FAILED test_it.py::test_hangs", "FAILED: 2 passed, 1 failed, 0 skipped"])
     assert (tmp_path / "torn-down").exists()
 
 
@@ -76,7 +76,7 @@ def test_a_hang_fails_only_its_own_test(tmp_path: Path, distribution: str) -> No
 def test_a_hang_that_survives_its_interruption_ends_too(tmp_path: Path) -> None:
     """An event loop can swallow the exception with which pytest-timeout interrupts a test."""
     result = run_groups(tmp_path, HANGING.format(caught="BaseException"), "test_group one $1 -n 1 -o timeout_grace=1")
-    assert result == (1, ["FAILED test_it::test_hangs", "FAILED: 2 passed, 1 failed, 0 skipped"])
+    assert result == (1, ["FAILED test_it.py::test_hangs", "FAILED: 2 passed, 1 failed, 0 skipped"])
 
 
 def test_the_last_line_counts_every_group(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_skipped(): pass
         finish_background"""
     assert run_groups(tmp_path, tests, script) == (
         1,
-        ["FAILED lint (exit status 1)", "FAILED test_it::test_skipped", "FAILED: 2 passed, 2 failed, 1 skipped"],
+        ["FAILED lint (exit status 1)", "FAILED test_it.py::test_skipped", "FAILED: 2 passed, 2 failed, 1 skipped"],
     )
 
 
