@@ -5,6 +5,7 @@ Usage: ``python tests/scripts/summary.py DIRECTORY SECONDS``. ``tests/scripts/gr
 
 from __future__ import annotations
 
+import re
 import sys
 import xml.etree.ElementTree as ET
 from dataclasses import dataclass, field
@@ -52,7 +53,9 @@ def slowest_tests(directory: Path) -> list[tuple[float, str]]:
 
 def _name(case: ET.Element) -> str:
     """Returns a test's name in the form that pytest accepts as an argument."""
-    module, name = case.get("classname"), case.get("name", "")
+    module = case.get("classname")
+    # When a worker crashes, xdist appends the group to the name of its test.
+    name = re.sub(r"@[^\]]*$", "", case.get("name", ""))
     if not module:  # The report is about a file that could not be collected.
         return name
     return f"{module.replace('.', '/')}.py::{name}"
