@@ -183,9 +183,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
             named = await cluster.nodes.get(name)
             destinations[named.id] = destination
         destinations = decisions.ssh_destinations(plan, destinations)
-        checks = [await _succeeds(upgrade.check(node, destinations[node.id])) for node in plan]
-        if not all(checks):
-            raise CliError("no node was upgraded")
+        await upgrade.check_all(plan, destinations)
         if not arguments.dry_run:
             await upgrade.run()
         others = [node for node in await cluster.nodes.list() if node.description.engine.version != VERSION]
@@ -209,15 +207,28 @@ class _Upgrade:
         self._force = force
         #: The shells of the nodes that were checked and are not upgraded yet, by node ID.
         self._shells: dict[str, RootShell] = {}
+        #: The IDs of the nodes that --skip-down leaves out, although the cluster does not count them as down yet.
+        self._skipped: set[str] = set()
 
     async def pending(self) -> list[Node]:
         """Returns the nodes that need the upgrade, in order. Raises `CliError` if it is not safe to continue."""
         nodes, info = await settled_view(self._cluster)
+        nodes = [node for node in nodes if node.id not in self._skipped]
         refusals = decisions.upgrade_refusals(nodes, info, VERSION, skip_down=self._skip_down, force=self._force)
         refuse("cannot upgrade the cluster", refusals)
         return decisions.upgrade_order(nodes, info, VERSION, self._own_id)
 
-    async def check(self, node: Node, destination: str) -> None:
+    async def check_all(self, plan: list[Node], destinations: dict[str, str]) -> None:
+        """Logs in to the nodes. Raises `CliError` if one can neither be upgraded nor left out."""
+        failed = [node for node in plan if not await _succeeds(self._check(node, destinations[node.id]))]
+        if failed and self._skip_down:
+            # Until its node counts as down, an old manager without power looks like one that the conversion stopped.
+            info = await self._cluster.cluster.info()
+            self._skipped = {node.id for node in failed if decisions.trouble(node, info)}
+        if any(node.id not in self._skipped for node in failed):
+            raise CliError("no node was upgraded")
+
+    async def _check(self, node: Node, destination: str) -> None:
         """Logs in to a node. Raises `CliError` if it cannot be upgraded."""
         shell = await self._logins.enter_async_context(root_shell(destination))
         self._shells[node.id] = shell

@@ -407,3 +407,25 @@ def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, man
             assert f"All nodes run orch {VERSION}." in result.stdout, result
         assert playground.info().cluster.schema_version == SCHEMA_VERSION
         assert task_processes(playground.running()) == before
+
+
+@pytest.mark.long
+def test_the_last_old_manager_loses_power(tmp_path: Path) -> None:
+    """Its node still counts as ready for a while. The status suspects its host, and --skip-down leaves it out."""
+    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)
+    hosts = OldHosts(playground)
+    with ExitStack() as stack:
+        with old_command(hosts):
+            stack.enter_context(running_playground(playground))
+        playground.orch("cluster", "update", "--dispatcher-heartbeat", "30s")
+        assert "no space left" in hosts.upgrade(fail_on=f"node-{playground.leader()}").stderr
+        (old,) = MANAGERS - upgraded(playground)
+        new = min(upgraded(playground))
+        playground.power_off(old)
+        status = partial(playground.orch, "status", ok=False, node=new)
+        wait_for(lambda: "until it is upgraded" in status().stdout, "the conversion", 60)
+
+        assert "no node was upgraded" in hosts.upgrade(through=new).stderr
+        result = hosts.upgrade("--skip-down", through=new)
+        assert f"these nodes do not run {VERSION}: node-{old}\n" in result.stderr, result
+        assert "Check that its host is up" in status().stdout
