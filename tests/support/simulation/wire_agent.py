@@ -179,6 +179,12 @@ class WireAgent:
             batch.updates.append(TaskStatusUpdate(task_id=task_id, status=status))
         await self._call.write(AgentMessage(statuses=batch))
 
+    def _log_line(self, task_id: str, timestamp_unix_ns: int, data: bytes) -> LogLine:
+        line = LogLine(task_id=task_id, timestamp_unix_ns=timestamp_unix_ns, stream="stdout", line=data)
+        if task := self.tasks.get(task_id):
+            line.service_name, line.slot = task.service_name, task.slot
+        return line
+
     async def _serve_relay(self, relay_id: str) -> None:
         """Serves two log lines per task, or echoes exec input in upper case."""
         stream = self._relay.Open()
@@ -187,14 +193,11 @@ class WireAgent:
         if first.call.HasField("logs") and self.output:
             times = itertools.count()
             for task_id, batch in itertools.product(first.call.logs.task_ids, self.output):
-                lines = [
-                    LogLine(task_id=task_id, timestamp_unix_ns=next(times) * 1000, stream="stdout", line=data)
-                    for data in batch
-                ]
+                lines = [self._log_line(task_id, next(times) * 1000, data) for data in batch]
                 await stream.write(RelayUp(output=RelayOutput(log_lines=LogLines(lines=lines))))
         elif first.call.HasField("logs"):
             lines = [
-                LogLine(task_id=task_id, timestamp_unix_ns=number, stream="stdout", line=b"line %d" % number)
+                self._log_line(task_id, number, b"line %d" % number)
                 for number in range(2)
                 for task_id in first.call.logs.task_ids
             ]
