@@ -15,6 +15,8 @@ from orch_cli.substitutes import SUBSTITUTES
 from support.cluster.playground_driver import Playground, wait_for
 from support.docker.clients import ApiClient, DockerCli
 
+pytestmark = pytest.mark.slow
+
 CREATE = """-d --replicas 0 -l a=1 -l b --container-label c=2 -e A=1 -e B=x=y --entrypoint /bin/sh -u 1:2 -w /w -t
 --init --read-only --group 5 --hostname h --host db:127.0.0.2 --dns 127.0.0.3 --dns-option ndots:2 --dns-search a.test
 --secret src=parity,target=s,uid=3,mode=0400 --config parity --network name=parity,alias=x -p 80 -p 53/udp

@@ -24,6 +24,8 @@ from support.docker.clients import ApiClient, DockerCli
 from support.images.archives import entry, tar
 from support.images.registries import DOCKER_REGISTRY, USER
 
+pytestmark = pytest.mark.slow
+
 
 def auth_header(password: str = USER[1]) -> dict[str, str]:
     auth = json.dumps({"username": USER[0], "password": password})

@@ -11,6 +11,8 @@ from orch_proto.specs_pb2 import IngressConfig
 from support.cluster.playground_driver import Playground, wait_for
 from support.docker.clients import ApiClient, DockerCli
 
+pytestmark = pytest.mark.slow
+
 
 def test_docker_describes_the_node(each_docker: DockerCli) -> None:
     """The version, the host and the node are shown, and the node's root CA equals the cluster's."""

@@ -17,6 +17,8 @@ from support.cluster.commands import records
 from support.cluster.playground_driver import Playground, wait_for
 from support.docker.clients import ApiClient, installed_client
 
+pytestmark = pytest.mark.slow
+
 STACK = """
 x-base: &base
   image: test:1

@@ -12,6 +12,8 @@ from support.cluster.commands import records
 from support.cluster.playground_driver import Playground
 from support.docker.clients import DockerCli, user_env
 
+pytestmark = pytest.mark.slow
+
 
 def test_certificate_decides_the_rights(playground: Playground, docker: DockerCli, tmp_path: Path) -> None:
     """The role and the team apply, and clients with a node's certificate or none are refused."""

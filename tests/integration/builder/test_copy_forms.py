@@ -25,7 +25,7 @@ from orch_images.store import ImageStore
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from support.building import DirectoryBuilder
 
-pytestmark = pytest.mark.needs("root")
+pytestmark = [pytest.mark.needs("root"), pytest.mark.slow]
 
 
 class NoRunner:

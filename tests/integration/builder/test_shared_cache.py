@@ -32,7 +32,7 @@ from support.cluster.playground_driver import wait_for
 from support.images.archives import digest
 from support.images.registries import FaultyRegistry, RealRegistry, needs_registry
 
-pytestmark = [needs_registry, pytest.mark.needs("root")]
+pytestmark = [needs_registry, pytest.mark.needs("root"), pytest.mark.slow]
 DOCKERFILE = "FROM scratch AS make\nCOPY a /\nCOPY b /\nFROM scratch\nCOPY --from=make /b /made\n"
 STEPS = 3
 

@@ -28,6 +28,8 @@ from orch_proto.types_pb2 import (
 )
 from support.cli.fake_control import FakeControl, serving
 
+pytestmark = pytest.mark.slow
+
 SCRIPTS = Path(sys.executable).parent
 HOSTILE = ("$(touch hacked)", "shop_`touch hacked`", "shop_*", "shop_x;touch hacked", "shop_y\nhacked", "-rf")
 #: The shells that run on a terminal, without the machine's configuration.

@@ -20,6 +20,8 @@ from orch_support.clock import now_unix_ms
 from support.cli.fake_control import orch as command
 from support.rpc.real_manager import RealManager, with_manager
 
+pytestmark = pytest.mark.slow
+
 
 def with_client(directory: Path, scenario: Callable[[orch.Client], Awaitable[None]]) -> None:
     async def run(manager: RealManager) -> None:
@@ -135,7 +137,6 @@ def test_following_events_and_the_audit_log_ends_at_the_time_limit(tmp_path: Pat
     with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_a_backup_can_go_into_a_pipe(tmp_path: Path) -> None:
     """The command writes into a named pipe instead of replacing it, so that a backup can be encrypted on the way."""
     os.mkfifo(pipe := tmp_path / "pipe")

@@ -9,6 +9,8 @@ import pytest
 
 from support.paths import TESTS
 
+pytestmark = pytest.mark.slow
+
 LAPTOP = TESTS / "support/laptop.py"
 PACKAGES = ("orch", "orch_compose", "orch_docker", "orch_cli", "orch_playground")
 

@@ -24,7 +24,7 @@ from support.etcd.etcd_cluster import EtcdCluster, check_access
 from support.etcd_server import Authority, EtcdServer
 from support.polling import until
 
-pytestmark = pytest.mark.usefixtures("impatient")
+pytestmark = [pytest.mark.usefixtures("impatient"), pytest.mark.slow]
 
 MEMBERSHIP = Membership((member(1),))
 
@@ -236,7 +236,6 @@ async def test_a_limited_role_learns_that_etcd_is_full(with_users: EtcdCluster) 
 # ---- sealing -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @running
 async def test_etcd_holds_no_clear_text(on_own: EtcdCluster) -> None:
     """Neither etcd's database nor its write-ahead log contains a command, a snapshot, a member or the sealing key."""

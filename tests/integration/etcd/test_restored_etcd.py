@@ -6,7 +6,7 @@ from orch_etcd.errors import LogRewound
 from support.consensus.clusters import TIMEOUT_S, numbered, propose, running, write
 from support.etcd.etcd_cluster import EtcdCluster
 
-pytestmark = pytest.mark.usefixtures("impatient")
+pytestmark = [pytest.mark.usefixtures("impatient"), pytest.mark.slow]
 
 
 async def back_up_and_continue(cluster: EtcdCluster) -> int:

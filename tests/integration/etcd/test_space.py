@@ -18,6 +18,8 @@ from support.etcd.etcd_cluster import QUOTA_BYTES, EtcdCluster
 from support.etcd_server import EtcdServer
 from support.polling import until
 
+pytestmark = pytest.mark.slow
+
 ADVICE = "etcd is out of space; run `etcdctl defrag --cluster` and then `etcdctl alarm disarm`"
 
 
@@ -57,7 +59,6 @@ async def test_the_largest_batch_fits_into_a_request(tmp_path: Path, etcd: EtcdS
             await cluster.put({b"/too-large": bytes(3 * MIB // 2)})
 
 
-@pytest.mark.slow
 @running
 @pytest.mark.usefixtures("impatient")
 async def test_a_full_etcd_does_not_take_the_managers_with_it(on_own: EtcdCluster) -> None:
@@ -81,7 +82,6 @@ async def test_a_full_etcd_does_not_take_the_managers_with_it(on_own: EtcdCluste
     await until(lambda: not any(engine.status().problem for engine in cluster.engines.values()))
 
 
-@pytest.mark.slow
 @running
 async def test_writes_that_fill_etcd_take_effect_as_their_callers_were_told(on_own: EtcdCluster) -> None:
     """A full etcd: the state itself outgrows the quota, and snapshots fail too. A higher quota brings it back."""

@@ -21,6 +21,8 @@ from orch_proto.node_pb2 import RoutesServedCall
 from support.agent.haproxy_rig import SHOP, UPGRADE, Rig, installed, read_head, route, with_rig
 from support.polling import until
 
+pytestmark = pytest.mark.slow
+
 
 @with_rig(backends=1)
 async def test_reload(rig: Rig) -> None:
@@ -77,7 +79,6 @@ async def test_a_failed_first_reload_starts_afresh(rig: Rig) -> None:
     assert rig.ingress.serves(question)
 
 
-@pytest.mark.slow
 @with_rig()
 async def test_a_slow_start_is_no_problem(rig: Rig) -> None:
     """On a busy host, it takes longer than a proxy that serves may be silent. A problem would fail the deploy."""
@@ -111,7 +112,6 @@ async def test_starts_that_never_serve_are_a_problem(rig: Rig) -> None:
     assert (await rig.ask("shop.test/")).status == 200
 
 
-@pytest.mark.slow
 @with_rig()
 async def test_life_cycle(rig: Rig) -> None:
     """HAProxy runs without privileges, and only while there is a route. Its last requests finish."""

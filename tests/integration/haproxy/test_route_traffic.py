@@ -23,6 +23,8 @@ from support.agent.guard_rig import http2
 from support.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
 from support.polling import until
 
+pytestmark = pytest.mark.slow
+
 
 async def scrape(traffic: TrafficCounter) -> dict[str, float]:
     """Returns the values above 0, by name and labels, such as "requests_total shop shop_web shop.test / 2xx"."""
@@ -132,7 +134,6 @@ async def test_reports_tell_a_hang_from_slow_answers(rig: Rig) -> None:
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.slow
 @with_rig()
 async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
     """That holds even if the clients leave before the proxy has tried again."""
@@ -155,7 +156,6 @@ async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
     assert (whole.errors + whole.connection_errors, version.unanswered, version.successes) == (3, 0, 0)
 
 
-@pytest.mark.slow
 @with_rig()
 async def test_a_visitor_who_breaks_off_causes_no_errors(rig: Rig) -> None:
     """Such a request has no status, like one for which no task accepts a connection."""
@@ -283,7 +283,6 @@ async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> No
     assert statuses == {204: 200}
 
 
-@pytest.mark.slow
 @with_rig()
 async def test_a_task_that_hangs_up_fails_its_requests(rig: Rig) -> None:
     """HAProxy gives no status to such a request on a reused connection, nor in 2.6 to any over HTTP/2."""

@@ -21,7 +21,7 @@ from orch_model.images.platforms import ImagePlatform, can_run
 from support.images.archives import OCI_INDEX, OCI_MANIFEST, config_of, digest, entry, tar
 from support.images.registries import FaultyRegistry, image
 
-pytestmark = pytest.mark.needs("root")
+pytestmark = [pytest.mark.needs("root"), pytest.mark.slow]
 V2_FLAGS = "flags : cx16 lahf_lm popcnt pni sse4_1 sse4_2 ssse3 avx avx512f"
 
 

@@ -86,7 +86,7 @@ async def check_working(cluster: ManagerCluster, *, is_converted: bool) -> None:
     assert (leader.python == sys.executable) is is_converted
 
 
-@pytest.mark.parametrize("count", [1, 2, 5])
+@pytest.mark.parametrize("count", [1, 2, pytest.param(5, marks=pytest.mark.long)])
 def test_an_old_manager_leads_until_the_last_is_upgraded(
     tmp_path: Path, python: str, datastore: DatastoreSpec | None, count: int
 ) -> None:

@@ -38,6 +38,8 @@ from orch_rpc.tokens import JoinToken
 from support.manager.manager_cluster import managers, raises_with, until, write
 from support.rpc.real_manager import FIRST_MANAGER, RealManager, _initial_state
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def upgraded_manager(directory: Path) -> AsyncIterator[tuple[RealManager, Manager, orch.Client]]:

@@ -21,6 +21,8 @@ from support.network.lab import Lab
 from support.network.netlab import BACK, FRONT, addresses, resolve, service, task, tool, udp_socket, until
 from support.process_state import in_network_namespace
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 

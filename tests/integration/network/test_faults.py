@@ -11,6 +11,8 @@ import pytest
 
 from support.paths import TESTS
 
+pytestmark = pytest.mark.slow
+
 _PROGRAM = TESTS / "support/network/faults.py"
 
 

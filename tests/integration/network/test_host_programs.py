@@ -12,6 +12,8 @@ from support.network.client import NetworkClient
 from support.network.netlab import FRONT, call_echo, task, tool, udp_socket
 from support.processes import idle_shell
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from support.network.lab import Lab
 

@@ -15,6 +15,8 @@ from orch_network.protocol import Endpoint, Network, PublishedPort, Service, Tas
 from support.network.client import NetworkClient
 from support.network.netlab import BACK, FRONT, addresses, call_echo, ping, resolve, task, tool, udp_socket, until
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from support.network.lab import Lab
 

@@ -25,6 +25,8 @@ from support.network.client import NetworkClient
 from support.network.netlab import FRONT, call_echo, task, until
 from support.process_state import in_network_namespace
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from support.network.lab import Lab
 

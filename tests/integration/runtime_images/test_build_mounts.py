@@ -24,6 +24,8 @@ from orch_model.builds.session import BuildSession
 from orch_model.builds.spec import Build
 from support.building import DirectoryBuilder, build_over
 
+pytestmark = pytest.mark.slow
+
 Context = Callable[..., Path]
 
 

@@ -27,6 +27,8 @@ from support.images.archives import directory_entry, docker_save, entry, tar
 from support.images.registries import RealRegistry, image
 from support.paths import TESTS
 
+pytestmark = pytest.mark.slow
+
 LIFECYCLE_SCRIPT = TESTS / "support/runtime/image_lifecycle.py"
 LONGEST_S = 0.5
 DEADLINE_S = 30.0

@@ -12,6 +12,8 @@ from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
 
+pytestmark = pytest.mark.slow
+
 # Modifies a mounted overlay and prints its content. The mounts disappear with the namespace.
 SCRIPT = r"""
 set -e

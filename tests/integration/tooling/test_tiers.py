@@ -9,6 +9,8 @@ import pytest
 
 from support.paths import TESTS
 
+pytestmark = pytest.mark.slow
+
 FILES = {
     "pytest.ini": f"[pytest]\ntestpaths = tests/unit\npythonpath = {TESTS}\naddopts = -p support.tiers\n",
     "tests/unit/test_unit.py": """

@@ -21,6 +21,8 @@ from support.simulation.agents import SimulatedAgent
 from support.simulation.shop_rig import Cluster, edit, roll_back, shop, spread, web_tasks
 from support.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 #: node0 is the manager.
 NODES = {"node0": "amd64", "node1": "arm64", "node2": "s390x"}
 #: The architectures of each tag.

@@ -31,6 +31,8 @@ from support.simulation.shop_rig import START_FIRST, V2, VOLUME, Cluster, Histor
 from support.simulation.team_rig import DEPLOYER
 from support.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 SIX = "mode {replicated {replicas: 6}}"
 BIND = 'task {container {mounts {type: MOUNT_TYPE_BIND source: "%s" target: "/a" read_only: true}}}'
 NFS = (

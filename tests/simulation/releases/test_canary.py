@@ -33,6 +33,8 @@ from support.simulation.shop_rig import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST,
 from support.simulation.virtual_time import run
 from support.tiers import sampled_in_ci
 
+pytestmark = pytest.mark.slow
+
 ROUTE = 'endpoint {routes {host: "shop.test" port: 80}}'
 VOLUME = 'task {container {mounts {type: MOUNT_TYPE_VOLUME source: "shop_data" target: "/data"}}}'
 
@@ -69,7 +71,6 @@ def outcome(cluster: Cluster) -> int:
     ("replicas", "canaries", "fields", "held"),
     [(3, 1, "", {1: 2, 2: 1}), (1, 1, "", {1: 1, 2: 1}), (2, 5, "", {1: 2, 2: 2}), (3, 1, GLOBAL, {1: 2, 2: 1})],
 )
-@pytest.mark.slow
 def test_an_update_waits_for_promotion(
     replicas: int, canaries: int, fields: str, held: dict[int, int], order: str
 ) -> None:
@@ -104,7 +105,6 @@ def test_an_update_waits_for_promotion(
 
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("how", ["service", "stack", "deploy"])
-@pytest.mark.slow
 def test_a_rollback_replaces_only_the_canary(how: str, replicas: int) -> None:
     """The stable version stays the target, although a third version and a restart have replaced the canary."""
 
@@ -167,7 +167,6 @@ def test_the_share_and_the_counts_change_without_a_restart() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
     """That holds for a crash, a failed node and a drain, long after the progress deadline."""
@@ -193,7 +192,6 @@ def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
 
 
 @pytest.mark.parametrize(("replicas", "order"), [(3, ""), (1, START_FIRST)])
-@pytest.mark.slow
 def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
     """Without any canary, a lost node and scaling up bring more tasks of the version that ran."""
 
@@ -214,7 +212,6 @@ def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("failure", ["start", "crash", "deadline"])
 def test_a_failing_canary_triggers_the_failure_action(failure: str, replicas: int) -> None:

@@ -33,6 +33,8 @@ from support.simulation.shop_rig import (
 )
 from support.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 SECOND = 'task {placement {constraints: "node.id==node1"}}'
 GRACE = "task {disconnect_grace_ms: 9000}"
 
@@ -159,7 +161,6 @@ def test_a_version_number_is_never_given_to_another_template() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_prune_removes_secrets_configs_and_networks() -> None:
     """Contents stay for as long as the history has them. Only the stack can roll back to a pruned network."""
 

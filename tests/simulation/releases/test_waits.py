@@ -37,6 +37,8 @@ from support.simulation.shop_rig import (
 )
 from support.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 GRACE = "task {disconnect_grace_ms: 3600000}"
 NEVER_RESTARTS = "task {restart {condition: RESTART_CONDITION_NONE}}"
 ONE_JOB = "mode {replicated_job {total_completions: 1}}"
@@ -50,7 +52,6 @@ def counted_by_docker(cluster: Cluster) -> int:
     return sum(task["DesiredState"] == task["Status"]["State"] == "running" for task in tasks)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["scale", "fewer", "stop-first", "start-first", "restart", "prune", "rm", "stack rm"])
 def test_a_wait_ends_when_the_old_programs_have_exited(how: str) -> None:
     """Whatever ends a program waits for it, however long it takes to stop."""
@@ -133,7 +134,6 @@ def test_tasks_on_a_node_that_is_down_do_not_count() -> None:
     [("", 0, orch.Outcome.UNREACHABLE), (GRACE, 60, orch.Outcome.UNREACHABLE), ("", 60, CONVERGED)],
     ids=["goes down", "in its grace period", "given up before"],
 )
-@pytest.mark.slow
 def test_a_stop_that_cannot_be_confirmed_is_reported(how: str, fields: str, down_s: int, outcome: orch.Outcome) -> None:
     """The result names the node. It is a failure unless the cluster had already given the task up."""
 

@@ -34,6 +34,8 @@ from support.simulation.shop_rig import ONE_PER_NODE, V2, Cluster, roll_back, sh
 from support.simulation.virtual_time import run
 from support.tiers import sampled_in_ci
 
+pytestmark = pytest.mark.slow
+
 CALM_S = 60
 #: The longest time from a lower load until the count has followed.
 SHRUNK_S = CALM_S + 75
@@ -125,7 +127,6 @@ def simulate(
     run(whole())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", [CPU, REQUESTS])
 def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
     """It neither overshoots nor oscillates, a steady load writes nothing, and each change says why."""
@@ -154,7 +155,6 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
     simulate(scenario, scaled(target), state_dir=tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start_up_s", "fields"), [(25, ""), (80, "task {container {healthcheck {start_period_ms: 90000}}}")]
 )
@@ -173,7 +173,6 @@ def test_a_costly_start_is_no_load(start_up_s: int, fields: str) -> None:
     simulate(scenario, scaled(CPU, fields, most=50))
 
 
-@pytest.mark.slow
 def test_deploys_and_rollbacks_keep_the_count() -> None:
     """New bounds clamp it, and without autoscale the file's count applies again."""
 
@@ -201,7 +200,6 @@ def test_deploys_and_rollbacks_keep_the_count() -> None:
     simulate(scenario, scaled())
 
 
-@pytest.mark.slow
 def test_scaling_by_hand() -> None:
     """A count within the bounds holds for a calm period, 0 holds for good, and any other is refused."""
 
@@ -225,7 +223,6 @@ def with_sharer(spec: StackSpec) -> StackSpec:
     return spec
 
 
-@pytest.mark.slow
 def test_a_pod_grows_as_a_whole() -> None:
     """The sharer's count is no change to the stack either."""
 
@@ -240,7 +237,6 @@ def test_a_pod_grows_as_a_whole() -> None:
     simulate(scenario, with_sharer(scaled(REQUESTS)))
 
 
-@pytest.mark.slow
 def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
     """The release before them stays, and the sharer does not count as scaled by hand."""
 
@@ -255,7 +251,6 @@ def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
     simulate(scenario, with_sharer(scaled(REQUESTS)))
 
 
-@pytest.mark.slow
 def test_a_quota_counts_the_maximum() -> None:
     """Growth needs no further admission, of a sharer either."""
 
@@ -293,7 +288,6 @@ def test_what_keeps_the_replicas(target: str, reason: str) -> None:
     simulate(scenario, scaled(target))
 
 
-@pytest.mark.slow
 def test_a_full_step_does_not_restart_the_calm_period(monkeypatch: pytest.MonkeyPatch) -> None:
     """A count that could not be written is written in the next round."""
 
@@ -307,7 +301,6 @@ def test_a_full_step_does_not_restart_the_calm_period(monkeypatch: pytest.Monkey
     simulate(scenario, scaled())
 
 
-@pytest.mark.slow
 def test_a_new_leader_waits_for_a_calm_period() -> None:
     """It knows nothing about the earlier load."""
 
@@ -322,7 +315,6 @@ def test_a_new_leader_waits_for_a_calm_period() -> None:
     simulate(scenario, scaled())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", [1e12, math.nan])
 def test_a_lying_node_cannot_run_the_count_up_or_down(lie: float) -> None:
     """It speaks only for its own tasks, and each of those adds one replica at most."""
@@ -335,7 +327,6 @@ def test_a_lying_node_cannot_run_the_count_up_or_down(lie: float) -> None:
     simulate(scenario, scaled(most=50, replicas=3))
 
 
-@pytest.mark.slow
 def test_tasks_without_a_node_neither_add_up_nor_stay() -> None:
     """The three that run are saturated, which justifies six."""
 
@@ -346,7 +337,6 @@ def test_tasks_without_a_node_neither_add_up_nor_stay() -> None:
     simulate(scenario, scaled(CPU, ONE_PER_NODE, most=50))
 
 
-@pytest.mark.slow
 def test_a_maximum_that_is_too_low_is_a_problem() -> None:
     """A short peak is none, and the problem ends with the load."""
 
@@ -361,7 +351,6 @@ def test_a_maximum_that_is_too_low_is_a_problem() -> None:
     simulate(scenario, scaled(REQUESTS))
 
 
-@pytest.mark.slow
 def test_an_idle_service_wakes_with_its_minimum() -> None:
     """Then it grows again."""
 

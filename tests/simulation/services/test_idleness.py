@@ -31,6 +31,8 @@ from support.simulation.idle_rig import ASLEEP_S, HOST, IDLE_S, PERIOD_S, ROUTE,
 from support.simulation.reports import keys_during, read
 from support.simulation.shop_rig import V2, request, shop
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:
     """It keeps its replica count, is no problem, leaves no tasks behind, and starts without a delay."""
@@ -57,7 +59,6 @@ def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reason", ["requests", "in_flight", "silent node", "slow start", "crash loop", "update"])
-@pytest.mark.slow
 def test_what_keeps_a_service_awake(reason: str) -> None:
     """Once the reason has gone, the service becomes idle."""
 
@@ -136,7 +137,6 @@ def test_a_request_that_races_with_the_write_wakes_the_service() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["deploy", "scale", "restart", "no idle_after"])
 def test_a_change_wakes_the_service(change: str) -> None:
     """The wait for the change ends with running tasks."""

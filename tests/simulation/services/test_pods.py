@@ -23,6 +23,8 @@ from support.simulation.cluster import stack
 from support.simulation.pod_rig import PodCluster, member, simulate, simulated
 from support.simulation.team_rig import SERVICE
 
+pytestmark = pytest.mark.slow
+
 
 @simulated
 async def test_a_node_must_suit_all_members(cluster: PodCluster) -> None:
@@ -89,7 +91,6 @@ async def test_whose_failure_replaces_whom(cluster: PodCluster) -> None:
         assert {name for name in names if cluster.ids(name) != before[name]} == replaced
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("updated", ["app", "vpn", "app vpn"])
 @pytest.mark.parametrize(("order", "memory_mib", "fewest"), [("STOP", 0, 2), ("START", 0, 3), ("START", 400, 2)])
 def test_updates_take_one_pod_after_another(updated: str, order: str, memory_mib: int, fewest: int) -> None:

@@ -32,6 +32,8 @@ from support.simulation.notification_rig import GOOD, Outside
 from support.simulation.reports import read, snapshot
 from support.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 
 def scheduled(cron: str = "* * * * *", completions: int | None = 1, **settings: int) -> ServiceSpec:
     """A job with a schedule."""

@@ -22,6 +22,8 @@ from support.simulation import bare_loops
 from support.simulation.shop_rig import FIRST, GLOBAL, V2, Cluster, deployed, programs, request, shop
 from support.simulation.virtual_time import LoopClock, run
 
+pytestmark = pytest.mark.slow
+
 ONE = "mode {replicated {replicas: 1}}"
 SLOW_STOP = "task {container {stop_grace_ms: 90000}}"
 DELAY = "task {restart {delay_ms: 20000 max_delay_ms: 20000}}"
@@ -122,7 +124,6 @@ def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
 def test_the_clock_may_step_inside_a_transaction(monkeypatch: pytest.MonkeyPatch, offset_ms: int) -> None:
     """Between whichever two readings the clock steps as an update starts, the new task waits for the old one."""

@@ -25,6 +25,8 @@ from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.node_rig import DOWN_S
 from support.simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
 
+pytestmark = pytest.mark.slow
+
 IMPORT, MOVE = VolumeTransfer.KIND_IMPORT, VolumeTransfer.KIND_MOVE
 REMOVAL = "orch volume rm --node node2 data"
 
@@ -322,7 +324,6 @@ def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_i
     simulated(scenario)()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "replicas"), [("data", 1), ("side", 1), ("data", 0)])
 def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
     """The target must suit all members, also one without a volume."""

@@ -26,6 +26,8 @@ from support.simulation.cluster import SimulatedCluster, stack
 from support.simulation.node_rig import DOWN_S
 from support.simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
 
+pytestmark = pytest.mark.slow
+
 
 @simulated
 async def test_a_drain_needs_force(cluster: SimulatedCluster) -> None:

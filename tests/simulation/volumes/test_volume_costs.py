@@ -29,6 +29,8 @@ from support.simulation.costs import assert_no_growth, lines_run
 from support.simulation.virtual_time import run
 from support.simulation.volume_rig import database, simulated
 
+pytestmark = pytest.mark.slow
+
 
 async def most_calls_in_one_step(counted: Mock, work: Coroutine[Any, Any, None]) -> int:
     task = asyncio.create_task(work)

@@ -38,6 +38,8 @@ from support.simulation.team_rig import DEPLOYER, call_as
 from support.simulation.virtual_time import run
 from support.simulation.volume_rig import database, places, set_node2, tasks
 
+pytestmark = pytest.mark.slow
+
 ADMIN = Caller(CallerKind.USER, "alice", user_role=UserRole.ADMIN)
 BTRFS = {"snapshots": "SNAPSHOT_METHOD_BTRFS"}
 STANDBY = {"standby_ms": 60_000}

@@ -204,6 +204,7 @@ def clean_replacement(clean: Playground, victim: str) -> list[object]:
     return wait_for(replaced, "the replacement", 20)
 
 
+@pytest.mark.slow
 def test_a_task_that_finishes_is_not_restarted_on_failure_policy(clean: Playground) -> None:
     """With `condition: on-failure` a task that exits with 0 is COMPLETE and stays so."""
     clean.deploy("once", sleeper(policy="condition: on-failure", script="exit 0"), "--detach")
@@ -228,6 +229,7 @@ def test_a_changed_image_or_command_replaces_the_tasks(clean: Playground) -> Non
     assert not new.keys() & more.keys()
 
 
+@pytest.mark.slow
 def test_memory_beyond_its_limit_is_reported(clean: Playground) -> None:
     """A task that exceeds its memory limit is killed and reported as out of memory."""
     clean.deploy(
@@ -437,6 +439,7 @@ def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path)
     wait_for(lambda: clean.orch("volume", "rm", "order_shared", ok=False).status == 0, "the volume's removal")
 
 
+@pytest.mark.slow
 def test_a_failed_dependency_fails_the_deploy(clean: Playground) -> None:
     """The deploy stops waiting when a dependency has permanently failed, and names both services."""
     text = """\
