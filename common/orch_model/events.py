@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from orch_model.bounds.kinds import as_size
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.request_limits.kinds import as_size
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types

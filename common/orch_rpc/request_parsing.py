@@ -1,4 +1,4 @@
-"""Parses a request and checks it against the limits in `orch_model.bounds`, without stalling the event loop."""
+"""Parses a request and checks it against the limits in `orch_model.request_limits`, without stalling the event loop."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
-from orch_model.bounds.check import Violation, check_in_steps, count_in_steps
 from orch_model.compatibility import CLIENT_ADVICE
+from orch_model.request_limits.check import Violation, check_in_steps, count_in_steps
 from orch_rpc.errors import InvalidArgument
 
 _REPORTED_VIOLATIONS: Final = 10

@@ -66,23 +66,23 @@ EFFECT_TUNING: Effect.ValueType  # 6
 """It does not use up the step of a stack's rollback either."""
 Global___Effect: _TypeAlias = Effect  # noqa: Y015
 
-BOUND_FIELD_NUMBER: _builtins.int
+LIMIT_FIELD_NUMBER: _builtins.int
 MOST_FIELD_NUMBER: _builtins.int
 ITEMS_FIELD_NUMBER: _builtins.int
 MAP_KEYS_FIELD_NUMBER: _builtins.int
 SAFE_FIELD_NUMBER: _builtins.int
 KEY_FIELD_NUMBER: _builtins.int
 EFFECT_FIELD_NUMBER: _builtins.int
-bound: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
-"""The name of a bound in orch_model/bounds/named.py. With `items`, it applies to each value."""
+limit: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
+"""The name of a limit in orch_model/request_limits/named.py. With `items`, it applies to each value."""
 most: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
-"""Replaces the upper limit of `bound`: a number, or the name of one in orch_proto.defaults."""
+"""Replaces the maximum of `limit`: a number, or the name of one in orch_proto.defaults."""
 items: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
 """The most entries of a list or map, written like `most`."""
 map_keys: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
-"""With `items`, the name of the bound of a map's keys."""
+"""With `items`, the name of the limit of a map's keys."""
 safe: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
-"""A team may send any value within the bound. The fields of a message in it declare their own safety.
+"""A team may send any value within the limit. The fields of a message in it declare their own safety.
 Any other field is forbidden, unless orch_model/access/confinement.py has a rule for it.
 If the reason is not obvious, give it in a comment that starts with "Safe:".
 """

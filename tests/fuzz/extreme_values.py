@@ -1,4 +1,4 @@
-"""The extreme values of a field: just inside and just outside its bounds, and text that is slow or hard to parse."""
+"""The extreme values of a field: just inside and just outside its limits, and text that is slow or hard to parse."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from orch_model.bounds.check import rule_of
-from orch_model.bounds.kinds import Choice, Data, Many, Name, Number, Text
+from orch_model.request_limits.check import rule_of
+from orch_model.request_limits.kinds import Choice, Data, Many, Name, Number, Text
 from orch_proto import defaults
 from support.request_fields import is_map, value_field
 
@@ -26,7 +26,7 @@ _IDENTIFYING = ("name", "target", "path", "kind", "hostname", "prefix", "stack",
 
 
 def changes(field: Any) -> Iterator[tuple[str, bool, Change]]:
-    """Yields a description, whether the value is within the field's bounds, and the change."""
+    """Yields a description, whether the value is within the field's limits, and the change."""
     many, each, holds_messages = rule_of(field)
     if many is not None:
         yield "no entries", True, lambda holder: holder.ClearField(field.name)
@@ -45,38 +45,38 @@ def changes(field: Any) -> Iterator[tuple[str, bool, Change]]:
             yield label, is_valid, partial(_put, field, make)
 
 
-def _values(field: Any, bound: Any) -> Iterator[tuple[str, bool, Callable[[Any], Any]]]:
-    if isinstance(bound, Text | Data):
-        for label, is_valid, make in _texts(bound):
+def _values(field: Any, limit: Any) -> Iterator[tuple[str, bool, Callable[[Any], Any]]]:
+    if isinstance(limit, Text | Data):
+        for label, is_valid, make in _texts(limit):
             yield label, is_valid, partial(_as_bytes, make) if field.type == field.TYPE_BYTES else make
         return
     values: list[Any] = [False, True]
-    if isinstance(bound, Name):
+    if isinstance(limit, Name):
         values = ["a1" * 127, "a1" * 128, "*", "..", "a\n"]
-    elif isinstance(bound, Choice):
-        values = [*sorted(bound.values), -1, 2**31 - 1]
-    elif isinstance(bound, Number) and field.type == field.TYPE_DOUBLE:
-        values = [bound.least, bound.most, 5e-324, -5e-324, bound.most * 1.01, math.inf, -math.inf, math.nan]
-    elif isinstance(bound, Number):
+    elif isinstance(limit, Choice):
+        values = [*sorted(limit.values), -1, 2**31 - 1]
+    elif isinstance(limit, Number) and field.type == field.TYPE_DOUBLE:
+        values = [limit.least, limit.most, 5e-324, -5e-324, limit.most * 1.01, math.inf, -math.inf, math.nan]
+    elif isinstance(limit, Number):
         bits = 32 if field.type in (field.TYPE_INT32, field.TYPE_UINT32) else 64
         lowest = 0 if field.type in (field.TYPE_UINT32, field.TYPE_UINT64) else -(1 << bits - 1)
         highest = lowest + (1 << bits) - 1
-        near = {bound.least - 1, bound.least, bound.most, bound.most + 1, *bound.special, 0, 1, lowest, highest}
+        near = {limit.least - 1, limit.least, limit.most, limit.most + 1, *limit.special, 0, 1, lowest, highest}
         values = sorted(value for value in near if lowest <= value <= highest)
     for value in values:
-        yield repr(value), bound is None or not bound.refusal_reason(value), partial(_constant, value)
+        yield repr(value), limit is None or not limit.refusal_reason(value), partial(_constant, value)
 
 
-def _texts(bound: Any) -> Iterator[tuple[str, bool, Callable[[Any], str]]]:
-    length = min(bound.most, _LONGEST)
-    if bound.most >= defaults.REQUEST_BYTES:  # what nodes quote, which managers only pass on
+def _texts(limit: Any) -> Iterator[tuple[str, bool, Callable[[Any], str]]]:
+    length = min(limit.most, _LONGEST)
+    if limit.most >= defaults.REQUEST_BYTES:  # what nodes quote, which managers only pass on
         yield "long", True, partial(_filled, "\0{", length)
         yield "empty", True, partial(_constant, "")
         return
-    yield "too long", False, partial(_filled, "a", bound.most + 1)
+    yield "too long", False, partial(_filled, "a", limit.most + 1)
     yield "longest", True, partial(_filled, "a", length)
     for text in _ODD_TEXTS:
-        yield repr(text), not bound.refusal_reason(text), partial(_constant, text)
+        yield repr(text), not limit.refusal_reason(text), partial(_constant, text)
     for filler in _FILLERS:
         yield f"{filler!r} repeated", True, partial(_filled, filler, length // len(filler.encode()) * len(filler))
     yield "'a' repeated, then '!'", True, lambda old: f"{_filled('a', length - 1, old)}!"

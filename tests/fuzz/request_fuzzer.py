@@ -1,6 +1,6 @@
 """Writes extreme values into every field of every request, for every role, and prints what must never happen.
 
-That is an exception other than a refusal, a stall of the event loop, an accepted value outside its bounds, or a stored
+That is an exception other than a refusal, a stall of the event loop, an accepted value outside its limits, or a stored
 object that the control loops or an agent cannot process. Each case starts from the same cluster, so that it can run
 alone: ``python -m fuzz.request_fuzzer --only 'Create .*delay_ms'``.
 """
@@ -38,7 +38,7 @@ from support.simulation.memory_engine import SharedLog
 
 #: A stall must repeat. On a busy machine, even CPU time varies.
 _STALL_ATTEMPTS = 3
-#: They share one admission, so each gets the bounds of a service's fields but only a share of the odd texts.
+#: They share one admission, so each gets the limits of a service's fields but only a share of the odd texts.
 _SERVICE_METHODS = ("Control/ApplyStack", "Control/PlanStack", "Control/Create", "Control/Update")
 _LOG = io.StringIO()
 
@@ -49,7 +49,7 @@ class Case(NamedTuple):
     method: str
     path: FieldPath
     value: str
-    is_within_bounds: bool
+    is_within_limits: bool
     change: Change
 
     def __str__(self) -> str:
@@ -67,7 +67,7 @@ def all_cases() -> Iterator[Case]:
     spec = control.ApplyStackRequest.DESCRIPTOR.fields_by_name["spec"]
     for method in ("Control/PlanStack", "Control/ApplyStack"):
         for grow in LARGE_STACKS:
-            yield Case(method, (spec,), grow.__name__, is_within_bounds=True, change=partial(_grow, grow))
+            yield Case(method, (spec,), grow.__name__, is_within_limits=True, change=partial(_grow, grow))
 
 
 def _grow(grow: Change, request: control.ApplyStackRequest) -> None:
@@ -149,8 +149,8 @@ class Fuzzer:
             start = [request_seeds.seed(case.method, (request.DESCRIPTOR.fields[0],), world)] * (first == "input")
             error = await world.call(role, case.method, *start, request, within_s=_patience_s(case.method))
             outcome = error.partition(":")[0] or "OK"
-            if not error and not case.is_within_bounds and first != "input":
-                world.problems.append("a value outside its bounds was accepted")
+            if not error and not case.is_within_limits and first != "input":
+                world.problems.append("a value outside its limits was accepted")
             if not error and case.method == "Daemon/InitCluster" and first == "spec":
                 world.problems += await _new_cluster_problems(request)
         self.outcomes[outcome] += 1

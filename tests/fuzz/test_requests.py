@@ -40,6 +40,6 @@ def test_all_extreme_requests(part: int) -> None:
 def test_the_largest_requests() -> None:
     """They miss the limit of 100 ms, but stay below Raft's election timeout of 800 ms.
 
-    See "Threads" in docs/decisions/0046-bounds.md.
+    See "Threads" in docs/decisions/0046-request-limits.md.
     """
     fuzz("--only", _LARGEST, "--stall-ms", "700")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import orch
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, format_error, note, warn
 from orch_cli.output.listing import table_lines
-from orch_model.bounds.kinds import as_duration
+from orch_model.request_limits.kinds import as_duration
 from orch_model.services.canary import promotion_refusal
 from orch_model.services.modes import routes_to_tasks
 from orch_model.services.releases import compared_versions

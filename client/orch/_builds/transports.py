@@ -27,7 +27,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import Cancelled, OrchError, OutcomeUnknown, Unavailable
 
 _OUTCOME_WAIT_S: Final = 2.0
-#: The bound of `ImageBuildCall.bases`.
+#: The request limit of `ImageBuildCall.bases`.
 _BASES_MAX: Final = 256
 #: Runs an encoded request on a builder.
 Transport = Callable[[dict[str, Any], BuildSource, OnEvent], Awaitable[BuildResult]]

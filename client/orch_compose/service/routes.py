@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from orch_compose.project import KEPT_DATA, Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.bounds.check import violations
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.ingress.parsing import parse_address, tcp_ports, tcp_targets
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
+from orch_model.request_limits.check import violations
 from orch_model.x_orch_settings import SETTINGS
 from orch_proto.types_pb2 import PortConfig, Route
 from orch_support.text import did_you_mean

@@ -18,11 +18,11 @@ from orch_compose.service.routes import complete_label_routes, read_routes
 from orch_compose.service.settings import read_settings
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.bounds.check import Violation, violations
 from orch_model.builds.spec import Build
 from orch_model.images.references import image_reference_problem
 from orch_model.ingress.rules import mismatches
 from orch_model.labels import IMAGE_LABEL
+from orch_model.request_limits.check import Violation, violations
 from orch_model.service_names import service_name_problem
 from orch_model.x_orch_settings import SETTINGS
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec

@@ -13,8 +13,8 @@ from functools import cached_property
 from shlex import quote
 from typing import Final
 
-from orch_model.bounds.kinds import as_size
 from orch_model.job_runs import active_run
+from orch_model.request_limits.kinds import as_size
 from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import (

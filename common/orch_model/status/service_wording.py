@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from shlex import quote
 from typing import Final
 
-from orch_model.bounds.kinds import as_cpus, as_size
 from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.request_limits.kinds import as_cpus, as_size
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import is_standalone

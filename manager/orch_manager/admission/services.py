@@ -2,7 +2,7 @@
 
 A request passes these steps in order (docs/internals/manager.md):
 
-1. The interceptor checks its bounds and authorises the caller.
+1. The interceptor checks the request limits and authorises the caller.
 2. `validation` checks each spec on its own.
 3. `completed_spec` applies defaults and resolves references.
 4. `admit_services` checks the team's allowance and conflicts. It runs again in the transaction that stores the result.

@@ -1,7 +1,7 @@
 """Validates specs without consulting the cluster state, and yields the problems found.
 
-The interceptor has already checked lengths and ranges (`orch_model.bounds`). The rules follow Swarm where it has any
-(SwarmKit: manager/controlapi/service.go, secret.go, network.go).
+The interceptor has already checked lengths and ranges (`orch_model.request_limits`). The rules follow Swarm where it
+has any (SwarmKit: manager/controlapi/service.go, secret.go, network.go).
 """
 
 from __future__ import annotations

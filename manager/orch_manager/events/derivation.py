@@ -16,10 +16,10 @@ from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
 from orch_model.backups.times import backup_time
-from orch_model.bounds.kinds import as_duration
 from orch_model.events import FAILED_OVER, event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.request_limits.kinds import as_duration
 from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from orch import Jobs
-from orch_model.bounds.check import violations
+from orch_model.request_limits.check import violations
 from orch_proto import defaults
 from orch_proto.control_pb2 import ListRequest, ListResponse
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
 
 def test_more_jobs_than_a_filter_can_name() -> None:
-    """Each is listed with its own task, and no request exceeds a bound."""
+    """Each is listed with its own task, and no request exceeds a limit."""
     names = [f"job{number}" for number in range(defaults.FILTER_VALUES + 1)]
 
     async def answer(request: ListRequest) -> ListResponse:

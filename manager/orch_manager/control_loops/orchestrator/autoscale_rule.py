@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from orch_model.bounds.kinds import as_duration
+from orch_model.request_limits.kinds import as_duration
 from orch_model.services.autoscale import calm_period_ms, clamped, cpu_basis, tolerance
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec

@@ -15,9 +15,9 @@ from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
-from orch_model.bounds.kinds import as_duration
 from orch_model.cron import NEVER_MS, due_times
 from orch_model.job_runs import active_run, set_result, utc_minute
+from orch_model.request_limits.kinds import as_duration
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import is_stopped, is_suspended
 from orch_model.services.revisions import has_fallback, is_waiting

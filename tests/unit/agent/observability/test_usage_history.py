@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from orch_agent.observability.usage import UsageRecorder
 from orch_agent.observability.usage_history import Reading, UsageHistory
-from orch_model.bounds.check import violations
+from orch_model.request_limits.check import violations
 from orch_model.usage import pack, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult
@@ -111,7 +111,7 @@ def test_the_history_survives_a_restart_but_is_not_current() -> None:
     st.integers(0, defaults.USAGE_STEPS),
 )
 def test_any_clock_and_call_give_a_valid_answer(jumps: list[int], since: int, step: int, steps: int) -> None:
-    """An answer outside the bounds would cost the node its session."""
+    """An answer outside the request limits would cost the node its session."""
     history, at = UsageHistory(), START
     for jump in jumps:
         history.record(at := at + jump, NODE, [(task("a"), Reading(1, 100))])

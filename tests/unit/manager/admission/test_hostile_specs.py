@@ -8,7 +8,7 @@ from orch_manager.admission import validation
 from orch_manager.authorization.scope import TeamScope
 from orch_manager.dispatcher.endpoints import rows_of
 from orch_manager.store.tables import State
-from orch_model.bounds.check import violations
+from orch_model.request_limits.check import violations
 from orch_model.templates.placeholders import fill_in
 from orch_proto.control_pb2 import UpdateRequest
 from orch_proto.objects_pb2 import Node, Task, Volume

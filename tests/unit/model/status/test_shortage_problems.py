@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from orch._status import find_status
 from orch_gateway.web.rows import RowTables
-from orch_model.bounds.check import violations
+from orch_model.request_limits.check import violations
 from orch_model.shortages import hide_consumers
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 
-from orch_model.bounds.check import check_in_steps, rule_of, violations
+from orch_model.request_limits.check import check_in_steps, rule_of, violations
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AgentMessage, ImageNames, WantedImagesRequest
@@ -27,7 +27,7 @@ UNKNOWN_FIELD = b"\xf8\x7f\x01"
 
 
 def test_every_field_of_every_request_has_a_limit() -> None:
-    """A new field needs `(bound)` or `(items)`: see orch_proto/options.proto."""
+    """A new field needs `(limit)` or `(items)`: see orch_proto/options.proto."""
     types = {*request_types().values(), HealthCheckRequest}
     fields = {path[-1] for request_type in types for path in field_paths(request_type.DESCRIPTOR)}
     for field in fields:
@@ -35,7 +35,7 @@ def test_every_field_of_every_request_has_a_limit() -> None:
 
 
 def test_a_field_without_a_limit_is_noticed() -> None:
-    """Responses have no bounds, so their fields stand in for new ones."""
+    """Responses have no limits, so their fields stand in for new ones."""
     for name in ("warnings", "version", "stack_id", "changes"):
         with pytest.raises(LookupError, match=name):
             rule_of(control.ApplyStackResponse.DESCRIPTOR.fields_by_name[name])

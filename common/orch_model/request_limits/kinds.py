@@ -118,4 +118,4 @@ class Many(NamedTuple):
         return ""
 
 
-Bound = Scalar | Many
+FieldLimit = Scalar | Many

@@ -1,4 +1,4 @@
-"""Checks a message against the bounds of its fields, in time that is linear in its size.
+"""Checks a message against the limits of its fields, in time that is linear in its size.
 
 The checks are generators that yield None every millisecond or so. A server lets other calls run at those points.
 """
@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
-from orch_model.bounds import named
-from orch_model.bounds.kinds import Bound, Choice, Many, Scalar
 from orch_model.field_keys import with_key
+from orch_model.request_limits import named
+from orch_model.request_limits.kinds import Choice, FieldLimit, Many, Scalar
 from orch_proto import defaults, options_pb2
 
 _VALUES_PER_STEP: Final = 2000
@@ -24,7 +24,7 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 #: The messages that users know by name.
 _OBJECTS: Final = {f"{kind.title()}Spec": kind for kind in ("service", "network", "secret", "config", "volume")}
 #: gRPC defines this field, so it has none of our options.
-_FOREIGN_BOUNDS: Final = {"grpc.health.v1.HealthCheckRequest.service": named.NAME}
+_FOREIGN_LIMITS: Final = {"grpc.health.v1.HealthCheckRequest.service": named.NAME}
 #: How a message was reached: the place of its parent, the parent, the field, and the index in a list.
 _Place = tuple[Any, Any, Any, int | None]
 
@@ -60,9 +60,9 @@ def rule_of(field: Any) -> _Rule:
     Raises:
         LookupError: the field does not declare a limit that it needs.
     """
-    bound = _declared_bound(field)
-    many = bound if isinstance(bound, Many) else None
-    each = bound.each if isinstance(bound, Many) else bound
+    limit = _declared_limit(field)
+    many = limit if isinstance(limit, Many) else None
+    each = limit.each if isinstance(limit, Many) else limit
     is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
     value = field.message_type.fields_by_name["value"] if is_map else field
     if value.enum_type is not None:
@@ -77,17 +77,17 @@ def rule_of(field: Any) -> _Rule:
     return _Rule(many, each, value.message_type is not None)
 
 
-def _declared_bound(field: Any) -> Bound | None:
+def _declared_limit(field: Any) -> FieldLimit | None:
     options = field.GetOptions().Extensions
-    bound = _named_bound(options[options_pb2.bound])
+    limit = _named_limit(options[options_pb2.limit])
     if most := options[options_pb2.most]:
-        bound = bound._replace(most=_number(most))
+        limit = limit._replace(most=_number(most))
     if items := options[options_pb2.items]:
-        return Many(_number(items), bound, _named_bound(options[options_pb2.map_keys]))
-    return bound or _FOREIGN_BOUNDS.get(field.full_name)
+        return Many(_number(items), limit, _named_limit(options[options_pb2.map_keys]))
+    return limit or _FOREIGN_LIMITS.get(field.full_name)
 
 
-def _named_bound(name: str) -> Any:
+def _named_limit(name: str) -> Any:
     return getattr(named, name) if name else None
 
 

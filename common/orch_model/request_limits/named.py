@@ -1,11 +1,11 @@
-"""The bounds that fields name in their options. See orch_proto/options.proto."""
+"""The limits that fields name in their options. See orch_proto/options.proto."""
 
 from __future__ import annotations
 
 from operator import attrgetter
 from typing import Final
 
-from orch_model.bounds.kinds import Data, Many, Name, Number, Text, as_cpus, as_duration, as_size
+from orch_model.request_limits.kinds import Data, Many, Name, Number, Text, as_cpus, as_duration, as_size
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.defaults import KIB, MIB
