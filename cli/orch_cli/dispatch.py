@@ -8,11 +8,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING, NamedTuple
 
 from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.parser import Parser, global_parser, parse_global_options
-from orch_cli.substitutes import SUBSTITUTES
+from orch_cli.suggestions import unknown_command
 from orch_proto.version import VERSION
-from orch_support.text import did_you_mean
 
 if TYPE_CHECKING:
     from orch_cli.handler import CommandHandler
@@ -65,7 +64,7 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         rest.insert(0, second)
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
-        raise _unknown(first, [*_subgroups(), *_SHORTCUTS], "orch")
+        raise unknown_command("", [first, *rest], [*_subgroups(), *_SHORTCUTS])
     if rest and rest[0] in _subgroups(group_name):
         group_name = f"{group_name} {rest.pop(0)}"
     group = GROUPS[group_name]
@@ -77,7 +76,7 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         return EXIT_OK if rest else EXIT_ERROR
     name = _canonical_name(rest[0], group.commands)
     if name is None:
-        raise _unknown(rest[0], [*group.listed, *_subgroups(group_name)], f"orch {group_name}")
+        raise unknown_command(group_name, rest, [*group.listed, *_subgroups(group_name)])
     arguments = rest[1:]
     typed = " ".join(words[: len(words) - len(arguments)])
     return parse(group_name, name, arguments, options.host, stale=options.stale, typed=typed)
@@ -103,7 +102,7 @@ def parse(
     command = GROUPS[group_name].commands[name]
     handler = _load_handler(command)
     typed = typed or f"{group_name} {name}"
-    parser = Parser(prog=f"orch {typed}", description=command.help, allow_abbrev=False)
+    parser = Parser(f"{group_name} {name}", prog=f"orch {typed}", description=command.help, allow_abbrev=False)
     handler.configure(parser)
     try:
         arguments = parser.parse_words(list(words), options_first=handler.options_first)
@@ -149,15 +148,6 @@ def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, 
                 _load_handler(command).configure(parser)
                 leaves.append((group_name, name, parser))
     return root, leaves
-
-
-def _unknown(word: str, known: list[str], where: str) -> UsageError:
-    words = f"{where} {word}".removeprefix("orch ")
-    flag = word.startswith("-")
-    prefix = "" if where == "orch" else f"{where}: "  # every error already starts with "orch"
-    what = f"{prefix}{'flag' if flag else 'command'} {word!r} is unknown"
-    hint = SUBSTITUTES.get(words) or did_you_mean(word, known) or f"see `{where} --help`"
-    return UsageError(what, "", hint, status=EXIT_UNKNOWN_FLAG if flag else EXIT_ERROR)
 
 
 def print_help(group_name: str | None = None) -> None:

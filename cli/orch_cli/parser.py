@@ -7,14 +7,17 @@ import os
 from typing import Any, NoReturn
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.substitutes import RENAMED_FLAGS, SUBSTITUTES
 from orch_support.text import parse_boolean
 
 
 class Parser(argparse.ArgumentParser):
     """An argument parser that raises `UsageError` with Docker's exit statuses."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, command: str = "", **options: Any) -> None:
         super().__init__(**options)
+        #: The canonical group and name of the command, such as ``stack deploy``.
+        self._command = command
         self.color = False  # Python 3.14 colours help, and `EscapingStream` would show the sequences as text
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
@@ -32,6 +35,7 @@ class Parser(argparse.ArgumentParser):
             if action is None and self._starts_with_switch(word):
                 rest[:0] = [word[:2], f"-{word[2:]}"]  # -it becomes -i -t
             elif action is None:
+                self._refuse_replaced_flag(name)
                 plain.append(word)
             elif action.const is True:  # a switch
                 try:
@@ -50,6 +54,16 @@ class Parser(argparse.ArgumentParser):
         arguments = parse(plain + rest)
         vars(arguments).update(switches)
         return arguments
+
+    def _refuse_replaced_flag(self, flag: str) -> None:
+        """Raises `UsageError` with the replacement of an unknown flag, if `orch_cli.substitutes` has one."""
+        if not flag.startswith("-"):
+            return
+        advice = SUBSTITUTES.get(f"{self._command} {flag}")
+        if not advice and RENAMED_FLAGS.get(flag) in self._option_string_actions:
+            advice = f"use {RENAMED_FLAGS[flag]}"
+        if advice:
+            raise UsageError(f"`{self.prog}` has no flag {flag}", "", advice, status=EXIT_UNKNOWN_FLAG)
 
     def _starts_with_switch(self, word: str) -> bool:
         """Returns whether a word combines short options, as in ``-it``."""

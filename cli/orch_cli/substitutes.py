@@ -1,6 +1,14 @@
-"""What to use instead of the commands that users expect, mostly from docker, and of those that orch no longer has."""
+"""What to use instead of the commands and flags that users expect from other tools, or that orch has renamed.
+
+These tables are consulted only for a command or flag that does not exist, so a row never hides anything.
+"""
 
 from typing import Final
+
+#: The new spelling of each old flag. A row applies to every command that has the new flag.
+RENAMED_FLAGS: Final = {
+    "--file": "--compose-file",
+}
 
 _BUILD: Final = "describe the changes in a Dockerfile and use `orch build`"
 _CONTAINER: Final = {
@@ -12,7 +20,8 @@ _CONTAINER: Final = {
     "update": "use `orch service update`",
     "wait": "use `orch attach` for the exit status of a running container, or `orch inspect -f '{{.State.ExitCode}}'`",
 }
-#: Advice keyed by the words after ``orch``, using canonical group names.
+#: Advice keyed by the words after ``orch``, with the canonical names of groups. The longest key that matches is used.
+#: For a flag that has no new spelling, the key is the group, the command and the flag.
 SUBSTITUTES: Final = {
     **_CONTAINER,
     **{f"task {verb}": advice for verb, advice in _CONTAINER.items()},
