@@ -254,7 +254,7 @@ class Volumes:
             name: the volume. The other volumes of its users move with it.
             node: the node to move it to.
             source: the node whose copy to move. Required if there are several.
-            force: replace data that the volume has on `node`. A superseded copy is replaced without it, and a
+            force: replace data that the volume has on `node`. A stale copy is replaced without it, and a
                 diverged or left-behind one never.
             on_progress: receives the progress.
 

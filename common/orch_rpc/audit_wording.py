@@ -105,7 +105,7 @@ _NODE_CALLS: Final = {
     "volume_list": "list volumes",
     "volume_prune": "prune volumes",
     "volume_remove": "remove volume {0.name}",
-    "volume_supersede": "mark volume {0.name} as superseded",
+    "volume_mark_stale": "mark volume {0.name} as stale",
 }
 
 

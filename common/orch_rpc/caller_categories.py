@@ -98,7 +98,7 @@ _NODE_CALLS: Final = {
     "volume_create": Callers.DEPLOYERS,
     "volume_prune": Callers.DEPLOYERS,
     "task_examine": Callers.NOBODY,  # only the leader sends it
-    "volume_supersede": Callers.NOBODY,  # only the leader sends it
+    "volume_mark_stale": Callers.NOBODY,  # only the leader sends it
     "volume_remove": Callers.DEPLOYERS,
     "network_examine": Callers.ADMINS,
     "ports_try": Callers.ADMINS,

@@ -19,7 +19,7 @@ from orch_manager.backups.restored_state import pause_backups, remove_nodes
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
 from orch_manager.state.autolock import current_key
-from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
+from orch_manager.state.volume_copies import DIVERGED, STALE
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import snapshot_writer
@@ -81,7 +81,7 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
     for item in items:
         if isinstance(item, VolumeCopy):
             item.is_leased = False  # the original cluster may still renew the lease, or have lifted the fence
-        if isinstance(item, VolumeCopy) and item.state == SUPERSEDED:
+        if isinstance(item, VolumeCopy) and item.state == STALE:
             item.state = DIVERGED  # the volume may have moved back since
     state = _state_of(items)
     pause_backups(state, cluster, target, now_unix_ms)

@@ -648,7 +648,7 @@ class LocalVolume(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     IS_EMPTY_FIELD_NUMBER: _builtins.int
-    SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
+    STALE_BELOW_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
     IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -673,7 +673,7 @@ class LocalVolume(_message.Message):
     size_bytes: _builtins.int
     """The disk space that it uses, if the call asked for that."""
     is_empty: _builtins.bool
-    superseded_below: _builtins.int
+    stale_below: _builtins.int
     """The node refuses tasks that expect a generation below this one."""
     is_kept: _builtins.bool
     """The node deletes it only for a VolumeRemoveCall with names_copy."""
@@ -729,7 +729,7 @@ class LocalVolume(_message.Message):
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         size_bytes: _builtins.int | None = ...,
         is_empty: _builtins.bool = ...,
-        superseded_below: _builtins.int = ...,
+        stale_below: _builtins.int = ...,
         is_kept: _builtins.bool = ...,
         is_subvolume: _builtins.bool = ...,
         state: _types_pb2.VolumeCopyState.ValueType = ...,
@@ -746,7 +746,7 @@ class LocalVolume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
@@ -840,7 +840,7 @@ class VolumeCreateCall(_message.Message):
 Global___VolumeCreateCall: _TypeAlias = VolumeCreateCall  # noqa: Y015
 
 @_typing.final
-class VolumeSupersedeCall(_message.Message):
+class VolumeMarkStaleCall(_message.Message):
     """Notes on the node's disk whether a copy has been replaced, and whether it must be kept. Only the leader sends it."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -850,7 +850,7 @@ class VolumeSupersedeCall(_message.Message):
     IS_KEPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     below: _builtins.int
-    """See LocalVolume.superseded_below."""
+    """See LocalVolume.stale_below."""
     is_kept: _builtins.bool
     """See LocalVolume.is_kept."""
     def __init__(
@@ -866,7 +866,7 @@ class VolumeSupersedeCall(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VolumeSupersedeCall: _TypeAlias = VolumeSupersedeCall  # noqa: Y015
+Global___VolumeMarkStaleCall: _TypeAlias = VolumeMarkStaleCall  # noqa: Y015
 
 @_typing.final
 class VolumePruneCall(_message.Message):
@@ -1895,7 +1895,7 @@ class NodeCall(_message.Message):
     VOLUME_REMOVE_FIELD_NUMBER: _builtins.int
     VOLUME_CREATE_FIELD_NUMBER: _builtins.int
     VOLUME_PRUNE_FIELD_NUMBER: _builtins.int
-    VOLUME_SUPERSEDE_FIELD_NUMBER: _builtins.int
+    VOLUME_MARK_STALE_FIELD_NUMBER: _builtins.int
     TASK_STATS_FIELD_NUMBER: _builtins.int
     IMAGE_RESOLVE_FIELD_NUMBER: _builtins.int
     DISK_USAGE_FIELD_NUMBER: _builtins.int
@@ -1928,7 +1928,7 @@ class NodeCall(_message.Message):
     @_builtins.property
     def volume_prune(self) -> Global___VolumePruneCall: ...
     @_builtins.property
-    def volume_supersede(self) -> Global___VolumeSupersedeCall: ...
+    def volume_mark_stale(self) -> Global___VolumeMarkStaleCall: ...
     @_builtins.property
     def task_stats(self) -> Global___TaskStatsCall: ...
     @_builtins.property
@@ -1960,7 +1960,7 @@ class NodeCall(_message.Message):
         volume_remove: Global___VolumeRemoveCall | None = ...,
         volume_create: Global___VolumeCreateCall | None = ...,
         volume_prune: Global___VolumePruneCall | None = ...,
-        volume_supersede: Global___VolumeSupersedeCall | None = ...,
+        volume_mark_stale: Global___VolumeMarkStaleCall | None = ...,
         task_stats: Global___TaskStatsCall | None = ...,
         image_resolve: Global___ImageResolveCall | None = ...,
         disk_usage: Global___DiskUsageCall | None = ...,
@@ -1971,11 +1971,11 @@ class NodeCall(_message.Message):
         usage: Global___UsageCall | None = ...,
         routes_served: Global___RoutesServedCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_mark_stale", b"volume_mark_stale", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_mark_stale", b"volume_mark_stale", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_mark_stale", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 

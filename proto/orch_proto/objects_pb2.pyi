@@ -2614,7 +2614,7 @@ class VolumeCopy(_message.Message):
     IS_SHARED_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
-    SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
+    STALE_BELOW_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
     LEFT_BY_FIELD_NUMBER: _builtins.int
     IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
@@ -2631,8 +2631,8 @@ class VolumeCopy(_message.Message):
     """The data did not come from a replica, but from a container, a job or an import. New replicas share it."""
     generation: _builtins.int
     """Counts how often a move, a restore or a user has made it current again."""
-    superseded_below: _builtins.int
-    """The node's LocalVolume.superseded_below, if that contradicts a current copy's record after a restore of the managers."""
+    stale_below: _builtins.int
+    """The node's LocalVolume.stale_below, if that contradicts a current copy's record after a restore of the managers."""
     node_name: _builtins.str
     """Only for a lost copy: the name that its node had."""
     is_subvolume: _builtins.bool
@@ -2677,7 +2677,7 @@ class VolumeCopy(_message.Message):
         is_shared: _builtins.bool = ...,
         hold: Global___VolumeHold | None = ...,
         generation: _builtins.int = ...,
-        superseded_below: _builtins.int = ...,
+        stale_below: _builtins.int = ...,
         node_name: _builtins.str = ...,
         left_by: Global___VolumeDeclaration | None = ...,
         is_subvolume: _builtins.bool = ...,
@@ -2688,7 +2688,7 @@ class VolumeCopy(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "standby", b"standby", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -92,7 +92,7 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     """It holds the volume's data, or that of some replicas."""
     VOLUME_COPY_STATE_UNUSED: _VolumeCopyState.ValueType  # 2
     """It was created without a choice of node, and no task has mounted it."""
-    VOLUME_COPY_STATE_SUPERSEDED: _VolumeCopyState.ValueType  # 3
+    VOLUME_COPY_STATE_STALE: _VolumeCopyState.ValueType  # 3
     """Another copy has received all its data. No task mounts it."""
     VOLUME_COPY_STATE_LEFT_BEHIND: _VolumeCopyState.ValueType  # 4
     """A forced drain has let its users start elsewhere without it."""
@@ -108,7 +108,7 @@ VOLUME_COPY_STATE_CURRENT: VolumeCopyState.ValueType  # 1
 """It holds the volume's data, or that of some replicas."""
 VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
 """It was created without a choice of node, and no task has mounted it."""
-VOLUME_COPY_STATE_SUPERSEDED: VolumeCopyState.ValueType  # 3
+VOLUME_COPY_STATE_STALE: VolumeCopyState.ValueType  # 3
 """Another copy has received all its data. No task mounts it."""
 VOLUME_COPY_STATE_LEFT_BEHIND: VolumeCopyState.ValueType  # 4
 """A forced drain has let its users start elsewhere without it."""

@@ -111,7 +111,7 @@ class NodeCallHandler:
             case "image_tag":
                 self.images.tag(call.image_tag)
                 result.image_tag.SetInParent()
-            case "volume_list" | "volume_create" | "volume_prune" | "volume_remove" | "volume_supersede":
+            case "volume_list" | "volume_create" | "volume_prune" | "volume_remove" | "volume_mark_stale":
                 self.volumes.answer(call, result)
             case kind:
                 raise AgentError(f"this node does not support the call {kind}; upgrade it")

@@ -36,9 +36,9 @@ class VolumeCalls:
                 result.volume_create.CopyFrom(self._create(call.volume_create))
             case "volume_prune":
                 result.volume_prune.CopyFrom(self._prune(call.volume_prune))
-            case "volume_supersede":
-                note = call.volume_supersede
-                self._store.supersede(note.name, note.below, is_kept=note.is_kept)
+            case "volume_mark_stale":
+                note = call.volume_mark_stale
+                self._store.mark_stale(note.name, note.below, is_kept=note.is_kept)
             case "volume_remove":
                 self._remove(call.volume_remove)
                 result.volume_remove.SetInParent()
@@ -106,7 +106,7 @@ class VolumeCalls:
             node_hostname=self._node().hostname,
             used_by=self._in_use.volume_users(volume.name),
             is_empty=self._store.is_empty(volume.name),
-            superseded_below=self._store.superseded_below(volume.name),
+            stale_below=self._store.stale_below(volume.name),
             is_kept=self._store.is_kept(volume.name),
             is_subvolume=volume.is_subvolume,
             is_missing=volume.is_missing,

@@ -100,7 +100,7 @@ class PoolMonitor:
         Any other snapshot may be a standby, even beside a copy of its volume.
         """
         for volume in self._pool.volumes_with_snapshots():
-            is_replaced = self._store.is_kept(volume) or self._store.superseded_below(volume)
+            is_replaced = self._store.is_kept(volume) or self._store.stale_below(volume)
             if is_replaced or not self._users(volume):
                 continue
             before = self._pool.snapshots(volume)

@@ -60,7 +60,7 @@ class SnapshotCalls:
     def _require_current(self, snapshots: Sequence[VolumeSnapshot]) -> None:
         """A copy that has been replaced must not update a standby, even for managers that have forgotten that."""
         for snapshot in snapshots:
-            if snapshot.generation < self._volumes.superseded_below(snapshot.volume):
+            if snapshot.generation < self._volumes.stale_below(snapshot.volume):
                 raise VolumeError(f"its copy of {snapshot.volume} has been replaced by another", "see orch status")
 
     async def _receive(self, snapshot: VolumeSnapshot, client: ClientStream, inputs: CallerFrames) -> None:

@@ -33,8 +33,8 @@ from orch_support.state_files import sync_directory, write_file
 log = loggers.get("volumes")
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
-#: Holds the number that `supersede` has noted.
-_SUPERSEDED = "superseded"
+#: Holds the number that `mark_stale` has noted. Nodes of earlier versions have written files with this name.
+_STALE = "superseded"
 #: Exists while the copy is diverged or left behind, and from a join until the leader has seen it.
 _KEPT = "kept"
 #: Has an empty file for each volume that was removed without a manager.
@@ -140,11 +140,11 @@ class VolumeStore:
 
         Args:
             name: the volume's name.
-            generation: that of the copy which a task is about to mount. None accepts a superseded copy.
+            generation: that of the copy which a task is about to mount. None accepts a stale copy.
             node: this node's name, for the advice.
 
         Raises:
-            VolumeError: it has vanished, or it was superseded after the state that the managers have.
+            VolumeError: it has vanished, or it became stale after the state that the managers have.
         """
         forget = f"orch volume rm --node {node} {name}"
         self._require_pool(name)
@@ -154,7 +154,7 @@ class VolumeStore:
                 f"put it back, use orch volume failover (if it has a standby), restore or import, "
                 f"or start with an empty volume after: {forget}",
             )
-        if generation is not None and generation < self.superseded_below(name):
+        if generation is not None and generation < self.stale_below(name):
             raise VolumeError(
                 f"volume {name} was moved away from {node} or replaced after the managers' backup",
                 "save this copy with "
@@ -162,14 +162,14 @@ class VolumeStore:
                 f"orch volume create --node NODE {name} && {forget}",
             )
 
-    def supersede(self, name: str, below: int, *, is_kept: bool = False) -> None:
+    def mark_stale(self, name: str, below: int, *, is_kept: bool = False) -> None:
         """Notes that the generations of a volume below a number were replaced, and whether it must be kept."""
         self.inspect(name)
         if is_kept:
             write_file(self._directory(name) / _KEPT, b"")
         else:
             (self._directory(name) / _KEPT).unlink(missing_ok=True)
-        write_file(self._directory(name) / _SUPERSEDED, str(below).encode())
+        write_file(self._directory(name) / _STALE, str(below).encode())
 
     def keep_all(self) -> None:
         """Marks the named volumes with data as kept. The leader clears the mark of those that no other node has."""
@@ -177,10 +177,10 @@ class VolumeStore:
             if not name.startswith(ANONYMOUS_PREFIX) and not self.is_empty(name):
                 write_file(self._directory(name) / _KEPT, b"")
 
-    def superseded_below(self, name: str) -> int:
-        """Returns the number that `supersede` has noted, or 0."""
+    def stale_below(self, name: str) -> int:
+        """Returns the number that `mark_stale` has noted, or 0."""
         try:
-            return int((self._directory(name) / _SUPERSEDED).read_bytes())
+            return int((self._directory(name) / _STALE).read_bytes())
         except (OSError, ValueError, InvalidVolumeName):
             return 0
 
@@ -430,7 +430,7 @@ def _mark_replaced(directory: Path) -> None:
     """Makes a volume count as diverged. Its labels go, or it would pass for a part of its stack."""
     _write_metadata(directory, {}, durable=True)
     write_file(directory / _KEPT, b"")
-    write_file(directory / _SUPERSEDED, b"1")
+    write_file(directory / _STALE, b"1")
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

@@ -26,7 +26,7 @@ from orch_model.services.task_counts import is_on_node
 from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX
 from orch_proto import defaults
-from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeListResult, VolumeSupersedeCall
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeListResult, VolumeMarkStaleCall
 from orch_proto.objects_pb2 import Node, Task, VolumeCopy
 from orch_rpc.errors import OrchError
 from orch_support import loggers
@@ -125,21 +125,21 @@ class VolumeInventory:
             copy = volume_copies.copy_on(self._store, volume.name, node_id) or VolumeCopy(volume=volume.name)
             if not copy.id and not volume.is_kept:
                 continue
-            is_noted = copy.generation < volume.superseded_below
-            below = volume.superseded_below
+            is_noted = copy.generation < volume.stale_below
+            below = volume.stale_below
             if copy.state in REPLACED and not is_noted:
                 below = copy.generation + 1
             elif copy.state == CURRENT and not is_noted:
                 below = 0
             is_kept = must_keep(volume_copies.actual_state(self._store, node_id, volume))
-            if (below, is_kept) == (volume.superseded_below, volume.is_kept):
+            if (below, is_kept) == (volume.stale_below, volume.is_kept):
                 continue
             # The note for the target of a move could arrive after the new data.
             if any(other.hold.target_node_id == node_id for other in volume_copies.copies_of(self._store, copy.volume)):
                 continue
-            call = VolumeSupersedeCall(name=volume.name, below=below, is_kept=is_kept)
+            call = VolumeMarkStaleCall(name=volume.name, below=below, is_kept=is_kept)
             with suppress(OrchError):
-                await self._calls.ask(node_id, NodeCall(volume_supersede=call))
+                await self._calls.ask(node_id, NodeCall(volume_mark_stale=call))
 
 
 def _writes(
@@ -156,7 +156,7 @@ def _writes(
         for first in range(0, len(changes), _CHANGES_PER_WRITE)
     ]
     # A node may know that a copy was replaced when the managers, restored from a backup, do not.
-    notes = {volume.name: volume.superseded_below for volume in listed.volumes}
+    notes = {volume.name: volume.stale_below for volume in listed.volumes}
     for name, below in notes.items():
         copy = before.get(name)
         if copy and known_state(copy) == CURRENT and copy.generation < below:
@@ -206,7 +206,7 @@ def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | V
     in_use = {volume for task in tasks for volume in volume_copies.local_volumes(task)}
     for change in changes:
         if isinstance(change, LocalVolume):
-            is_refused = change.is_kept or change.superseded_below  # so no such task starts
+            is_refused = change.is_kept or change.stale_below  # so no such task starts
             if is_refused or change.name not in in_use:
                 volume_copies.record_found(transaction, node_id, change)
         elif change.volume not in in_use and transaction.get(VolumeCopy, change.id) == change:

@@ -23,7 +23,7 @@ from orch_manager.standbys.images import StandbyImages, UsedImage, images_of
 from orch_manager.standbys.locks import SnapshotLocks
 from orch_manager.standbys.schedule import Attempts
 from orch_manager.standbys.sending import send_snapshot
-from orch_manager.standbys.superseded import remove_superseded
+from orch_manager.standbys.stale_copies import remove_stale_copies
 from orch_manager.state.task_states import unschedulable_reason
 from orch_manager.state.volume_copies import CURRENT, copy_on, node_name, usable_copies, volume_sources
 from orch_manager.store.changes import Event
@@ -339,7 +339,7 @@ class _Runner:
             following.add_failure(self._clock.monotonic_s(), group.period_ms)
         self._attempts.update(dict.fromkeys(group.volumes, following))
         _log.debug("standby.sent", volumes=list(group.volumes), node=target, ms=duration_ms)
-        await remove_superseded(self._store, self._parts.calls, group.volumes)
+        await remove_stale_copies(self._store, self._parts.calls, group.volumes)
         return None
 
     async def _record_failure(self, group: StandbyGroup, error: OrchError, attempts: Attempts) -> None:

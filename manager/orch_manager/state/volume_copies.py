@@ -35,11 +35,11 @@ from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
 
 CURRENT: Final = VolumeCopyState.VOLUME_COPY_STATE_CURRENT
 UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
-SUPERSEDED: Final = VolumeCopyState.VOLUME_COPY_STATE_SUPERSEDED
+STALE: Final = VolumeCopyState.VOLUME_COPY_STATE_STALE
 LEFT_BEHIND: Final = VolumeCopyState.VOLUME_COPY_STATE_LEFT_BEHIND
 DIVERGED: Final = VolumeCopyState.VOLUME_COPY_STATE_DIVERGED
 LOST: Final = VolumeCopyState.VOLUME_COPY_STATE_LOST
-REPLACED: Final = (SUPERSEDED, DIVERGED)
+REPLACED: Final = (STALE, DIVERGED)
 #: No task mounts a copy in these states.
 OUT_OF_USE: Final = (*REPLACED, LEFT_BEHIND)
 #: A name with one of these placeholders asks for a separate volume per task or per node.
@@ -107,14 +107,14 @@ def known_state(copy: VolumeCopy) -> VolumeCopyState.ValueType:
 
     A copy that was replaced after the managers' backup stays current on record, or its users would start empty.
     """
-    return DIVERGED if copy.superseded_below > copy.generation else copy.state
+    return DIVERGED if copy.stale_below > copy.generation else copy.state
 
 
 def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> VolumeCopyState.ValueType:
     """Returns the state of a copy that a node has listed. After a restore or a rejoin, the record alone is wrong."""
     copy = copy_on(reader, found.name, node_id) or VolumeCopy()
-    known_below = copy.generation + 1 if copy.state == SUPERSEDED else copy.generation
-    if found.superseded_below > known_below:
+    known_below = copy.generation + 1 if copy.state == STALE else copy.generation
+    if found.stale_below > known_below:
         return DIVERGED  # it was replaced, and nothing shows that its data went along
     is_mounted = bool(found.used_by) and not found.is_kept
     has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not is_mounted
@@ -297,7 +297,7 @@ def record_created(
     has_successor = state in REPLACED and has_current_copy(transaction, volume)
     if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
-            copy.generation = max(copy.generation + 1, copy.superseded_below)
+            copy.generation = max(copy.generation + 1, copy.stale_below)
         copy.state = CURRENT
         copy.is_shared = not copy.replicas
     _save(transaction, copy)
@@ -313,9 +313,9 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
         copy.is_unconfirmed = True
     copy.is_subvolume = found.is_subvolume
     successors = _successors(transaction, found.name)
-    if found.superseded_below:
+    if found.stale_below:
         copy.state = DIVERGED
-        copy.generation = found.superseded_below - 1
+        copy.generation = found.stale_below - 1
     elif found.is_kept and any(other.generation for other in successors):
         # An import or a move has replaced it, and its host was removed before it could learn that.
         copy.state = DIVERGED
@@ -329,7 +329,7 @@ def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) ->
     """Records that a node refuses a current copy, unless the record has changed since the node was asked."""
     if transaction.get(VolumeCopy, stored.id) == stored:
         copy = copy_of(stored)
-        copy.superseded_below = below
+        copy.stale_below = below
         transaction.update(copy)
 
 
@@ -371,7 +371,7 @@ def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
     lost.state = LOST
     lost.node_name = node_name
     lost.ClearField("hold")
-    lost.ClearField("superseded_below")
+    lost.ClearField("stale_below")
     return lost
 
 
@@ -387,10 +387,10 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
 
 
 def predecessors_after_loss(reader: StoreReader, lost: VolumeCopy) -> list[VolumeCopy]:
-    """Returns the records that change when a copy is lost: those that it superseded may be all that is left of it."""
-    if lost.state in (SUPERSEDED, UNUSED):
+    """Returns the records that change when a copy is lost. The stale copies may be all that is left of its data."""
+    if lost.state in (STALE, UNUSED):
         return []
-    copies = [copy_of(copy) for copy in copies_of(reader, lost.volume) if copy.state == SUPERSEDED]
+    copies = [copy_of(copy) for copy in copies_of(reader, lost.volume) if copy.state == STALE]
     for copy in copies:
         copy.state = DIVERGED
     return copies
@@ -453,7 +453,7 @@ def record_restored(
         volume: the volume's name.
         node_id: the node that has the new data. Replicas that its copy already had stay with it.
         replaces: the nodes whose copies go out of use. The new copy inherits their replicas.
-        is_contained: the new copy has all their data, so they are superseded. Otherwise they have diverged.
+        is_contained: the new copy has all their data, so they are stale. Otherwise they have diverged.
         is_subvolume: the form of the new data. None keeps the one on record.
     """
     new = _editable(transaction, volume, node_id)
@@ -463,7 +463,7 @@ def record_restored(
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
     new.is_unconfirmed = False
-    new.generation = max(new.generation + 1, new.superseded_below)
+    new.generation = max(new.generation + 1, new.stale_below)
     if is_subvolume is not None:
         new.is_subvolume = is_subvolume
     new.ClearField("hold")
@@ -472,7 +472,7 @@ def record_restored(
     for old in replaced:
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
-        old.state = SUPERSEDED if is_contained else DIVERGED
+        old.state = STALE if is_contained else DIVERGED
         old.ClearField("replicas")
         old.ClearField("hold")
         old.ClearField("standby")

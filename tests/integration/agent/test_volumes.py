@@ -175,11 +175,11 @@ def test_the_removal_of_the_longest_name_is_noted(tmp_path: Path) -> None:
     assert volumes.noted_removals() == ["v" * 255]
 
 
-def test_a_superseded_copy_is_refused_to_managers_with_an_older_state(tmp_path: Path) -> None:
+def test_a_stale_copy_is_refused_to_managers_with_an_older_state(tmp_path: Path) -> None:
     """A later move back to the node has a higher generation."""
     volumes = VolumeStore(tmp_path)
     volumes.ensure("data")
-    volumes.supersede("data", 1)
+    volumes.mark_stale("data", 1)
     with pytest.raises(VolumeError, match="moved away"):
         volumes.require("data", 0, "n1")
     volumes.require("data", 1, "n1")

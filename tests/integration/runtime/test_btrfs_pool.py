@@ -368,7 +368,7 @@ def test_snapshots_give_way_to_tasks_but_standbys_stay(host: Disk, monkeypatch: 
     write(data / "old", os.urandom(150 * MIB))
     asyncio.run(snapshotter(store).keep(["db", "diverged"], "s1"))
     store.pool.add_snapshot(Path(store.inspect("diverged").path), "elsewhere", "s1")
-    store.supersede("diverged", 1, is_kept=True)
+    store.mark_stale("diverged", 1, is_kept=True)
     (data / "old").unlink()
     host.fill()
     store = start(host)

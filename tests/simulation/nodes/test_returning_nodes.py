@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import SUPERSEDED
+from orch_manager.state.volume_copies import STALE
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
@@ -95,7 +95,7 @@ def test_changes_during_the_outage_apply(change: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["held", "superseded"])
+@pytest.mark.parametrize("change", ["held", "stale"])
 def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> None:
     """A move or a restore during the outage stops the task, although its replacement has no node yet."""
 
@@ -110,7 +110,7 @@ def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> Non
             if change == "held":
                 copy.hold.operation_id = "import"
             else:
-                copy.state = SUPERSEDED
+                copy.state = STALE
             transaction.update(copy)
 
         await cluster.store.update(write, reason=change)

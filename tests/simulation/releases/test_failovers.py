@@ -140,7 +140,7 @@ async def test_a_failover_brings_back_missing_and_lost_data(world: World) -> Non
 @pytest.mark.slow
 @in_world
 async def test_a_failover_is_a_move_if_the_node_answers(world: World) -> None:
-    """The old node becomes the standby, and its superseded copy goes."""
+    """The old node becomes the standby, and its stale copy goes."""
     old, new = nodes(world)
     old.commit_row(DATA)
     assert "Nothing is lost" in await world.fail_over(DATA)

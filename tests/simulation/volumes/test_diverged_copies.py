@@ -12,7 +12,7 @@ import pytest
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.relay.transfer_streams import TransferStreams
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, forget
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, STALE, forget
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer
@@ -125,7 +125,7 @@ async def test_nothing_uses_a_diverged_copy_while_another_is_current(cluster: Si
     await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
     await deploy(cluster, database())
     (disk,) = cluster.agents[2].volumes.volumes
-    assert (places(cluster), disk.superseded_below, disk.is_kept) == (["node2"], 0, False)
+    assert (places(cluster), disk.stale_below, disk.is_kept) == (["node2"], 0, False)
 
 
 @simulated
@@ -220,7 +220,7 @@ def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
         cluster.agents[2].volumes.Clear()
         await cluster.store.update(lambda tx: forget(tx, "node2", ["data"]), reason="remove node")
         await asyncio.sleep(5)
-        cluster.agents[2].volumes.volumes.add(name="data", superseded_below=note)
+        cluster.agents[2].volumes.volumes.add(name="data", stale_below=note)
         await assert_kept(cluster)
         await restart_leader(cluster)
         assert state(cluster) == expected
@@ -232,7 +232,7 @@ def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
 @simulated
 async def test_a_copy_that_was_replaced_after_the_managers_backup_is_kept(cluster: SimulatedCluster) -> None:
     """The record calls it current. It must not be moved over its successor either."""
-    cluster.agents[2].volumes.volumes.add(name="data", superseded_below=1)
+    cluster.agents[2].volumes.volumes.add(name="data", stale_below=1)
     with pytest.raises(FailedPrecondition, match="no current copy"):
         await transfer(cluster, MOVE, "node1")
     for attempt in (transfer(cluster, IMPORT, "node2"), call_node2(cluster, volume_remove={"name": "data"})):
@@ -241,10 +241,10 @@ async def test_a_copy_that_was_replaced_after_the_managers_backup_is_kept(cluste
 
 
 @simulated
-async def test_a_superseded_copy_is_kept_once_its_successor_is_lost(cluster: SimulatedCluster) -> None:
+async def test_a_stale_copy_is_kept_once_its_successor_is_lost(cluster: SimulatedCluster) -> None:
     """It is then all that remains of the data."""
     await transfer(cluster, MOVE, "node1")
-    assert state(cluster) == SUPERSEDED
+    assert state(cluster) == STALE
     cluster.agents[1].connected = False
     await cluster.manager.control.objects.remove(
         control.RemoveRequest(kind=OBJECT_KIND_NODE, reference="node1", force=True)
@@ -261,7 +261,7 @@ async def test_a_superseded_copy_is_kept_once_its_successor_is_lost(cluster: Sim
 @simulated
 async def test_an_unused_copy_diverges_only_if_it_has_files(cluster: SimulatedCluster) -> None:
     """Somebody may have filled it on the host."""
-    for name, expected in (("empty", SUPERSEDED), ("filled", DIVERGED)):
+    for name, expected in (("empty", STALE), ("filled", DIVERGED)):
         await call_node2(cluster, volume_create={"name": name})
         cluster.agents[2].volumes.volumes.add(name=name, is_empty=name == "empty")
         await transfer(cluster, IMPORT, "node1", name=name)
@@ -292,7 +292,7 @@ async def restart_leader(cluster: SimulatedCluster) -> None:
 @simulated
 async def test_a_restored_manager_reports_both_copies(cluster: SimulatedCluster) -> None:
     """Its backup is older than the import. The user can choose either copy, including the replaced one."""
-    disk = cluster.agents[2].volumes.volumes.add(name="data", superseded_below=3)
+    disk = cluster.agents[2].volumes.volumes.add(name="data", stale_below=3)
     cluster.agents[1].volumes.volumes.add(name="data")
     await restart_leader(cluster)
     info = await cluster.manager.control.cluster.leader_view()
@@ -302,7 +302,7 @@ async def test_a_restored_manager_reports_both_copies(cluster: SimulatedCluster)
     await asyncio.sleep(5)
     info = await cluster.manager.control.cluster.leader_view()
     assert [copy.node_id for copy in info.left_behind_volumes] == ["node1"]
-    assert (disk.superseded_below, disk.is_kept, list(info.volumes_without_usable_copy)) == (0, False, [])
+    assert (disk.stale_below, disk.is_kept, list(info.volumes_without_usable_copy)) == (0, False, [])
 
 
 @pytest.mark.parametrize("is_imported", [True, False])
@@ -382,12 +382,12 @@ async def test_a_move_can_be_repeated_but_never_starts_from_a_stale_copy(cluster
     assert "already on node1" in await transfer(cluster, MOVE, "node1", source="node2")
     with pytest.raises(FailedPrecondition, match="no current copy"):
         await transfer(cluster, MOVE, "node0", source="node2")
-    assert (state(cluster, "node1"), state(cluster, "node2")) == (CURRENT, SUPERSEDED)
+    assert (state(cluster, "node1"), state(cluster, "node2")) == (CURRENT, STALE)
 
 
 @simulated
 async def test_a_move_says_that_it_replaces_a_stale_copy(cluster: SimulatedCluster) -> None:
     """Moving a volume back needs no --force, although the node still has the old files."""
     await transfer(cluster, MOVE, "node1")
-    cluster.agents[2].volumes.volumes.add(name="data", superseded_below=1)
+    cluster.agents[2].volumes.volumes.add(name="data", stale_below=1)
     assert "copy of data on node2 is replaced" in await transfer(cluster, MOVE, "node2", force=False)

@@ -10,7 +10,7 @@ from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     CURRENT,
     LEFT_BEHIND,
-    SUPERSEDED,
+    STALE,
     hold,
     record_restored,
     stays_with_volumes,
@@ -229,7 +229,7 @@ async def test_a_job_owns_no_copy(cluster: SimulatedCluster) -> None:
 
 @simulated
 async def test_a_move_switches_in_one_write(cluster: SimulatedCluster) -> None:
-    """Tasks wait for a held copy and then follow it. Nothing is assigned to the superseded one."""
+    """Tasks wait for a held copy and then follow it. Nothing is assigned to the stale one."""
     wanted = VolumeHold(operation_id="move", target_node_id="node1")
     await cluster.store.update(lambda tx: hold(tx, "data", "node2", wanted), reason="hold")
     with pytest.raises(FailedPrecondition, match="being moved"):
@@ -243,7 +243,7 @@ async def test_a_move_switches_in_one_write(cluster: SimulatedCluster) -> None:
     )
     await cluster.converge()
     assert places(cluster) == ["node1"]
-    assert copies(cluster) == {"node1": (CURRENT, ["shop_db.1"]), "node2": (SUPERSEDED, [])}
+    assert copies(cluster) == {"node1": (CURRENT, ["shop_db.1"]), "node2": (STALE, [])}
     anywhere = database("cache", on="node2")
     anywhere.task.placement.ignore_volume_location = True
     await cluster.apply(stack(database(replicas=3), anywhere))

@@ -46,7 +46,7 @@ async def most_calls_in_one_step(counted: Mock, work: Coroutine[Any, Any, None])
 @simulated
 async def test_a_long_listing_shares_the_event_loop(cluster: SimulatedCluster) -> None:
     listed = cluster.agents[1].volumes
-    listed.volumes.extend(LocalVolume(name=f"v{number}", is_kept=True, superseded_below=1) for number in range(100))
+    listed.volumes.extend(LocalVolume(name=f"v{number}", is_kept=True, stale_below=1) for number in range(100))
     inventory = cluster.manager.control.volumes.inventory
     with patch.object(volume_copies, "actual_state", wraps=volume_copies.actual_state) as judge:
         assert 0 < await most_calls_in_one_step(judge, inventory._update_notes("node1", listed)) < 10

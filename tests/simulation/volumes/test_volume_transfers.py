@@ -12,7 +12,7 @@ from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, forget, record_created, record_found
+from orch_manager.state.volume_copies import CURRENT, STALE, copies_of, forget, record_created, record_found
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Service, Task
@@ -67,14 +67,14 @@ async def test_every_kind_of_user_stops_and_follows_the_data(cluster: SimulatedC
         await holds(cluster).switch(MOVE, operation)
     await asyncio.sleep(5)
     assert running(cluster) == [(name, "node1") for name in names]
-    assert states(cluster) == {"node1": CURRENT, "node2": SUPERSEDED}
+    assert states(cluster) == {"node1": CURRENT, "node2": STALE}
     assert versions == [each.spec_version for each in cluster.store.all(Service)]
     assert not any(task.restart_count for task in cluster.store.all(Task))
 
 
 @simulated
 async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> None:
-    """What the target may have received by then is superseded, and a second move has to wait for the first."""
+    """What the target may have received by then is stale, and a second move has to wait for the first."""
     with holds(cluster).operation() as operation:
         await holds(cluster).take(MOVE, operation)
         with holds(cluster).operation() as other, pytest.raises(FailedPrecondition, match="is being moved"):
@@ -82,7 +82,7 @@ async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> N
         await holds(cluster).prepare_switch(MOVE, operation)
     await cluster.converge(within_s=5)
     assert places(cluster) == ["node2"]
-    assert states(cluster) == {"node1": SUPERSEDED, "node2": CURRENT}
+    assert states(cluster) == {"node1": STALE, "node2": CURRENT}
 
 
 @simulated
@@ -110,15 +110,15 @@ async def test_an_import_is_refused_if_the_data_has_left_during_the_upload(clust
 
 
 @simulated
-async def test_the_disk_of_a_current_copy_does_not_call_it_superseded(cluster: SimulatedCluster) -> None:
+async def test_the_disk_of_a_current_copy_does_not_call_it_stale(cluster: SimulatedCluster) -> None:
     """Such a note would cost the users their data when the host joins again as a new node."""
     old, new = (cluster.agents[number].volumes.volumes.add(name="data") for number in (2, 1))
     await move(cluster)
-    assert (old.superseded_below, new.superseded_below) == (1, 0)
+    assert (old.stale_below, new.stale_below) == (1, 0)
     await cluster.store.update(lambda tx: forget(tx, "node1", ["data"]), reason="remove")
     await cluster.store.update(lambda tx: record_created(tx, "data", "node2", holds_data=True), reason="create")
     await asyncio.sleep(5)
-    assert not old.superseded_below
+    assert not old.stale_below
 
 
 @simulated

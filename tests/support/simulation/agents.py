@@ -169,10 +169,10 @@ class SimulatedAgent:
             response.volume_create.name = call.volume_create.name
         elif call.HasField("volume_remove"):
             response.volume_remove.SetInParent()
-        elif call.HasField("volume_supersede"):
-            note = call.volume_supersede
+        elif call.HasField("volume_mark_stale"):
+            note = call.volume_mark_stale
             volume = next(v for v in self.volumes.volumes if v.name == note.name)
-            volume.superseded_below, volume.is_kept = note.below, note.is_kept
+            volume.stale_below, volume.is_kept = note.below, note.is_kept
         elif call.HasField("task_examine"):
             self.examinations += 1
             response.task_examine.findings.extend(self.findings)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from orch_consensus.engine import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import restore, write
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, LOST, SUPERSEDED
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, LOST, STALE
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
@@ -124,10 +124,10 @@ def test_a_backup_does_not_overwrite_a_state(tmp_path: Path) -> None:
         asyncio.run(write(restored, tmp_path / "manager", "10.0.0.9:2377", DatastoreSpec(), overwrite=True))
 
 
-def test_a_restore_keeps_the_copies_that_were_superseded() -> None:
+def test_a_restore_keeps_the_copies_that_were_stale() -> None:
     """The volume may have moved back after the backup."""
     state, stream = sample_state(), io.BytesIO()
-    state.put(VolumeCopy(id="one/data", volume="data", node_id="one", state=SUPERSEDED))
+    state.put(VolumeCopy(id="one/data", volume="data", node_id="one", state=STALE))
     snapshot_writer(state, 40)(stream)
     restored = restore(Backup(sample_backup().header, stream.getvalue()), NOW_MS)
     assert [item.state for item in restored.objects if isinstance(item, VolumeCopy)] == [DIVERGED]
@@ -148,7 +148,7 @@ def test_all_data_is_lost_with_all_nodes() -> None:
     """That includes a volume with a backup whose first copy is newer than the state. The old nodes cannot connect."""
     state = sample_state()
     state.put(VolumeCopy(id="two/data", volume="data", node_id="two", state=CURRENT))
-    state.put(VolumeCopy(id="one/data", volume="data", node_id="one", state=SUPERSEDED))
+    state.put(VolumeCopy(id="one/data", volume="data", node_id="one", state=STALE))
     state.put(Volume(id="record", spec={"annotations": {"name": "new"}, "backup": {"cron": "@daily"}}))
     restored = restore(sample_backup(state), NOW_MS, only_node="spare")
     copies = [(item.volume, item.state) for item in restored.objects if isinstance(item, VolumeCopy)]

@@ -153,7 +153,7 @@ def _tmpfs(mount: types.Mount, target: str) -> Mount:
 def _check_copy(volumes: VolumeStore, name: str, task: objects.Task, node: NodeFacts) -> None:
     """Refuses a missing or outdated copy. Just after a join, the managers do not know yet what this node has."""
     try:
-        if name in task.expected_volumes or volumes.superseded_below(name):
+        if name in task.expected_volumes or volumes.stale_below(name):
             volumes.require(name, task.expected_volumes.get(name, 0), node.hostname)
         elif volumes.is_kept(name):
             raise TaskFailure(

@@ -34,7 +34,7 @@ function adviceFor({ name, node, state, damage, type, backup, standby }) {
   const where = state === "lost" ? "" : `--node ${node} `;
   const restore = backup ? `orch volume restore ${name}` : `orch volume import ${where}${name} FILE`;
   const advice = {
-    superseded: ["Its data has moved to another node. To free its space:", remove],
+    stale: ["Its data has moved to another node. To free its space:", remove],
     diverged: ["It was replaced, but may have newer data. To save that:", save],
     "left-behind": ["Its users went on without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", restore],

@@ -12,7 +12,7 @@ from orch_manager.api.volume_transfers.transfer import FORCE_ADVICE, Transfer
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     OUT_OF_USE,
-    SUPERSEDED,
+    STALE,
     UNUSED,
     actual_state,
     copy_on,
@@ -47,7 +47,7 @@ class Export(Transfer):
             copy = copy_on(self._store, name, source)
             if copy and must_keep(copy.state):
                 await self._warn(f"the copy of {name} on {node} is not in use, but may have data that no other has")
-            elif copy and copy.state == SUPERSEDED:
+            elif copy and copy.state == STALE:
                 await self._warn(f"the copy of {name} on {node} is no longer in use, and may be out of date")
             if found.is_empty:
                 await self._warn(f"volume {name} on {node} is empty")

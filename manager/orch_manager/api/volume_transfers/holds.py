@@ -28,7 +28,7 @@ from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
     REPLACED,
-    SUPERSEDED,
+    STALE,
     UNUSED,
     copy_on,
     held_copies,
@@ -179,8 +179,8 @@ class Holds:
                 is_in_use = copy.state == CURRENT and copy.replicas
                 if not is_in_use:
                     edited = transaction.edit(VolumeCopy, copy.id)
-                    has_own_data = copy.state == CURRENT or (volume in plan.kept and copy.state != SUPERSEDED)
-                    edited.state = DIVERGED if has_own_data else SUPERSEDED
+                    has_own_data = copy.state == CURRENT or (volume in plan.kept and copy.state != STALE)
+                    edited.state = DIVERGED if has_own_data else STALE
                     edited.ClearField("replicas")
                     transaction.update(edited)
 
@@ -203,7 +203,7 @@ class Holds:
             _require_hold(transaction, plan, operation_id)
             volume_copies.forget(transaction, plan.source, plan.absent)
             for name in filter(None, plan.kept.values()):
-                volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, superseded_below=1))
+                volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, stale_below=1))
             for volume in plan.volumes:
                 volume_copies.record_restored(
                     transaction,

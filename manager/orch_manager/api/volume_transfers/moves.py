@@ -21,7 +21,7 @@ from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
     REPLACED,
-    SUPERSEDED,
+    STALE,
     actual_state,
     copy_on,
     kept_copies,
@@ -95,10 +95,10 @@ class Move(Transfer):
     async def _move(self, name: str, source: str, target: str, *, force: bool, keeps_data: bool = False) -> None:
         """With `keeps_data`, a copy on the target that may have data of its own gets another name."""
         old, new = copy_on(self._store, name, source), copy_on(self._store, name, target)
-        is_superseded = old is not None and old.state == SUPERSEDED
+        is_stale = old is not None and old.state == STALE
         is_replaced = old is not None and old.state in REPLACED
         is_in_place = source == target and not is_replaced and source in await self._holders(name)
-        has_moved = is_superseded and new is not None and new.state == CURRENT
+        has_moved = is_stale and new is not None and new.state == CURRENT
         if is_in_place or has_moved:
             self._streams.say(f"Volume {name} is already on {self._name(target)}.")
             return
@@ -182,9 +182,9 @@ class Move(Transfer):
 
     def _write_call(self, plan: Plan, name: str, found: VolumeReport) -> calls.VolumeWriteCall:
         there = copy_on(self._store, name, plan.target)
-        is_superseded = there is not None and there.state == SUPERSEDED
+        is_stale = there is not None and there.state == STALE
         # An empty volume is never worth more than old data.
-        may_replace = plan.force or name in plan.kept or (is_superseded and not found.is_empty)
+        may_replace = plan.force or name in plan.kept or (is_stale and not found.is_empty)
         return calls.VolumeWriteCall(
             name=name, replace=may_replace, labels=found.labels, keep_as=plan.kept.get(name, "")
         )
@@ -242,12 +242,12 @@ class Move(Transfer):
         return written.size_bytes
 
     async def _names_for_kept(self, volumes: Sequence[str], target: str) -> dict[str, str]:
-        """Returns the `Plan.kept` that saves each copy on the target, unless it is superseded."""
+        """Returns the `Plan.kept` that saves each copy on the target, unless it is stale."""
         now_ms = self._leader.registry.clock.unix_ms()
         names = {}
         for name in volumes:
             with_data = [found for found in await self._listed(name, target) if not found.is_empty]
-            if with_data and actual_state(self._store, target, with_data[0]) != SUPERSEDED:
+            if with_data and actual_state(self._store, target, with_data[0]) != STALE:
                 names[name] = planning.kept_name(self._store, name, now_ms)
             elif not with_data and name in kept_copies(self._store, target):
                 names[name] = ""

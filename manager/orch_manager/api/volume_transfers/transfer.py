@@ -245,7 +245,7 @@ class Transfer(ABC):
             stack.push_async_exit(attempt.pop_all())
         self._forms[call.name] = call.as_subvolume or bool(call.snapshot_id)
         if not present.is_empty and not plan.force and not call.keep_as:
-            self._streams.say(f"The superseded copy of {call.name} on {node} is replaced once the new one is verified.")
+            self._streams.say(f"The stale copy of {call.name} on {node} is replaced once the new one is verified.")
         return writer
 
     def _require_replaceable(

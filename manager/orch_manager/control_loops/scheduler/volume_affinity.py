@@ -33,7 +33,7 @@ from orch_manager.state.volume_copies import (
     DIVERGED,
     LEFT_BEHIND,
     LOST,
-    SUPERSEDED,
+    STALE,
     UNUSED,
     is_replica,
     local_volumes,
@@ -199,8 +199,8 @@ class Affinities:
         for copy in self._copies:
             node = self._name(copy.node_id)
             remove = f"remove it: orch volume rm --node {node} {copy.volume}"
-            if copy.state == SUPERSEDED:
-                found[copy.node_id] = f"superseded copy of volume {copy.volume} ({remove})"
+            if copy.state == STALE:
+                found[copy.node_id] = f"stale copy of volume {copy.volume} ({remove})"
             elif copy.state == DIVERGED:
                 save = f"save it: {export_command(copy.volume, node)}"
                 found[copy.node_id] = f"diverged copy of volume {copy.volume} ({save}; {remove})"

@@ -78,7 +78,7 @@ def test_a_failover_waits_for_the_tasks_that_waited_for_the_data(cluster: Playgr
 
 
 def test_a_move_a_failover_and_a_drain_lose_nothing(cluster: Playground) -> None:
-    """Each time, the old node becomes the standby, and its superseded copy goes."""
+    """Each time, the old node becomes the standby, and its stale copy goes."""
     db = Database(cluster)
     old, new = db.node, db.standby
     assert f"Its standby is now on {old}" in db.orch("volume", "move", db.volume, new).stderr

@@ -29,8 +29,8 @@ def test_a_container_finds_its_data_or_says_why_not(trio: Playground) -> None:
     assert listed(trio, "notes") == ["node-3 current"]
     directory = trio.node_layout(3).state_dir / "volumes/notes"
     trio.orch("volume", "move", "notes", "node-2")
-    assert listed(trio, "notes") == ["node-2 current", "node-3 superseded"]
-    wait_for((directory / "superseded").exists, "the node to note that its copy is superseded")
+    assert listed(trio, "notes") == ["node-2 current", "node-3 stale"]
+    wait_for((directory / "superseded").exists, "the node to note that its copy is stale")
     trio.orch("volume", "move", "notes", "node-3")
     assert trio.orch(*run, "test:1", "ls", "/data").stdout == "first\n"
     trio.orch("volume", "rm", "--node", "node-2", "notes")

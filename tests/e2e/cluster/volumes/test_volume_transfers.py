@@ -149,7 +149,7 @@ def test_an_interrupted_move_loses_nothing_and_can_be_repeated(
     """The database comes back by itself with every row, and also keeps those that it writes before the repeat."""
     source, root = database(cluster)
     target, log = 5 - source, tmp_path / "log"
-    if STEPS.index(step) % 2 == FAULTS.index(fault) % 2:  # half of the moves find a superseded copy
+    if STEPS.index(step) % 2 == FAULTS.index(fault) % 2:  # half of the moves find a stale copy
         cluster.orch("volume", "rm", "--force", "--node", f"node-{target}", "shop_data")
     append(root / "data/rows", f"{step} {fault}\n".encode())
     rows = (root / "data/rows").read_bytes() + b"while stopping\n"

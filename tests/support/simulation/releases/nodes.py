@@ -176,7 +176,7 @@ class ProgramNode(SimulatedAgent):
     def _answer(self, call: NodeCall) -> NodeCallResult:
         if call.HasField("volume_remove") and self._facts.on_btrfs:
             self.remove(call.volume_remove.name, is_saved=call.volume_remove.names_copy)
-        if call.HasField("volume_supersede") and call.volume_supersede.name not in self.disk:
+        if call.HasField("volume_mark_stale") and call.volume_mark_stale.name not in self.disk:
             return NodeCallResult(call_id=call.call_id)
         return super()._answer(call)
 

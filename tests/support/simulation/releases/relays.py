@@ -64,7 +64,7 @@ class Relays:
         key = call.name, call.snapshot_id
         if call.keep_as and call.name in node.disk:
             node.write(call.keep_as, node.disk[call.name])
-            node.listed(call.keep_as).superseded_below = 1
+            node.listed(call.keep_as).stale_below = 1
             node.diverged |= {call.keep_as}
         writes = node.snapshots[key] if call.snapshot_id else self._sent[key]
         node.remove(call.name, is_saved=bool(call.keep_as))

@@ -36,7 +36,7 @@ def test_a_node_protects_a_diverged_copy_that_the_managers_do_not_know(tmp_path:
     """No task mounts it, and only a removal that names it deletes it."""
     volumes, task = VolumeStore(tmp_path), Task(id="t1")
     volumes.ensure("data")
-    volumes.supersede("data", 1, is_kept=True)
+    volumes.mark_stale("data", 1, is_kept=True)
     task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
     with pytest.raises(TaskFailure, match="orch volume export --from one data"):
         build_mounts(task, Mock(), (), node=NodeFacts("n1", "one"), volumes=volumes, mounted={}, binds={})

@@ -36,7 +36,7 @@ EXPECTED = {
     **dict.fromkeys(FOR_DEPLOYERS, Callers.DEPLOYERS),
     **dict.fromkeys(FOR_ADMINS, Callers.ADMINS),
     **dict.fromkeys(
-        ("logs", "volume_read", "volume_write", "volume_supersede", "task_examine", "backup", "snapshot"),
+        ("logs", "volume_read", "volume_write", "volume_mark_stale", "task_examine", "backup", "snapshot"),
         Callers.NOBODY,
     ),
 }

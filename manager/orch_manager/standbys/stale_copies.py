@@ -7,7 +7,7 @@ from functools import partial
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.volume_copies import SUPERSEDED, actual_state, copies_of
+from orch_manager.state.volume_copies import STALE, actual_state, copies_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.node_pb2 import NodeCall, VolumeListCall, VolumeRemoveCall
@@ -18,15 +18,15 @@ from orch_support import loggers
 _log = loggers.get("standbys")
 
 
-async def remove_superseded(store: Store, calls: NodeCallClient, volumes: Iterable[str]) -> None:
-    """Removes the superseded subvolumes. A failure is made up for after the next snapshot.
+async def remove_stale_copies(store: Store, calls: NodeCallClient, volumes: Iterable[str]) -> None:
+    """Removes the stale subvolumes. A failure is made up for after the next snapshot.
 
     The caller has the volumes' lock, and has just recorded a snapshot. So their data is on two other disks, or in a
     snapshot beside them.
     """
     for volume in volumes:
         for copy in copies_of(store, volume):
-            if copy.state == SUPERSEDED and copy.is_subvolume:
+            if copy.state == STALE and copy.is_subvolume:
                 try:
                     await _remove(store, calls, copy)
                 except OrchError as error:
@@ -39,9 +39,9 @@ async def _remove(store: Store, calls: NodeCallClient, copy: VolumeCopy) -> None
         return
     for found in (each for each in listing.volume_list.volumes if each.name == copy.volume):
         # The node's own note shows that no import or move has put other data there since.
-        is_superseded = found.superseded_below and actual_state(store, copy.node_id, found) == SUPERSEDED
+        is_stale = found.stale_below and actual_state(store, copy.node_id, found) == STALE
         is_held = any(other.HasField("hold") for other in copies_of(store, copy.volume))
-        if not is_superseded or is_held:
+        if not is_stale or is_held:
             return
         result = await calls.ask(copy.node_id, NodeCall(volume_remove=VolumeRemoveCall(name=copy.volume)))
         if result.HasField("error"):
