@@ -1350,7 +1350,7 @@ class Service(_message.Message):
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
     def previous(self) -> Global___Revision:
-        """The stable revision while there is a candidate. Otherwise the one that the latest has replaced."""
+        """The stable revision while there is a new revision. Otherwise the one that the latest has replaced."""
 
     @_builtins.property
     def endpoint(self) -> _types_pb2.Endpoint: ...
@@ -1553,9 +1553,9 @@ class Revision(_message.Message):
     spec_version: _builtins.int
     """What its tasks record. Revisions that can take over each other's tasks share it."""
     outcome: Global___ReleaseOutcome.ValueType
-    """SUCCEEDED, or SUPERSEDED for a candidate that was given up. Only the first can be restored."""
+    """SUCCEEDED, or SUPERSEDED for a new revision that was given up. Only the first can be restored."""
     stays_stopped: _builtins.bool
-    """`orch stack start` found a candidate, and this revision has had no task since."""
+    """`orch stack start` found a new revision, and this revision has had no task since."""
     has_completed: _builtins.bool
     """As in Service."""
     @_builtins.property
@@ -1564,7 +1564,7 @@ class Revision(_message.Message):
 
     @_builtins.property
     def lost_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The slots (numbers or node IDs) whose volumes a candidate has taken over. Only a rollback takes them back."""
+        """The slots (numbers or node IDs) whose volumes a new revision has taken over. Only a rollback takes them back."""
 
     def __init__(
         self,
@@ -2632,7 +2632,9 @@ class VolumeCopy(_message.Message):
     generation: _builtins.int
     """Counts how often a move, a restore or a user has made it current again."""
     stale_below: _builtins.int
-    """The node's LocalVolume.stale_below, if that contradicts a current copy's record after a restore of the managers."""
+    """The node's LocalVolume.stale_below, if that contradicts a current copy's record after a restore of the
+    managers.
+    """
     node_name: _builtins.str
     """Only for a lost copy: the name that its node had."""
     is_subvolume: _builtins.bool

@@ -229,7 +229,7 @@ def _served_endpoint(service: Service) -> Endpoint:
 
 
 def _stable_endpoint(service: Service) -> Endpoint:
-    """Returns the endpoint of a service whose candidate does not run, so that its ports lead to the old targets."""
+    """Returns the endpoint of a service whose new revision does not run, so that its ports lead to the old targets."""
     endpoint = _served_endpoint(service)
     stable = service.previous.spec.endpoint
     targets = {port_name(port): port.target_port for port in numbered_ports(service, stable.ports)}

@@ -19,7 +19,7 @@ from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.rebalance_moves import ARRIVING, QUEUED, describe, is_moving
 from orch_model.services.releases import is_in_release
-from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_candidate
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_new_revision
 from orch_model.services.task_counts import is_on_node
 from orch_model.services.vacancies import is_current
 from orch_proto import defaults
@@ -109,13 +109,13 @@ class ScaleGoal(Goal):
         is_held = has_fallback(stored) and (is_waiting(stored) or stored.update_status.state == UPDATE_STATE_PAUSED)
         if not is_held or is_job(stored):
             return super()._view(stored, tasks)
-        service = without_candidate(stored)
-        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the candidate
+        service = without_new_revision(stored)
+        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the new revision
         if has_canary(stored):
             _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
             if are_additional:
                 tasks = [task for task in tasks if not belongs_to(task, stored)]
-        # A task of the candidate matters only where it has taken the slot.
+        # A task of the new revision matters only where it has taken the slot.
         kept = {slot_of(task) for task in tasks if _is_live(task) and not belongs_to(task, stored)}
         tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]
         return service, [_as_current(task, service) if _is_live(task) else task for task in tasks]

@@ -66,20 +66,20 @@ def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
 
 
 def compared_versions(service: Service) -> tuple[int, int]:
-    """Returns the numbers of the candidate and of the stable version, as tasks and reports of requests have them."""
+    """Returns the numbers of the new and of the stable version, as tasks and reports of requests have them."""
     return service.spec_version, service.previous.spec_version
 
 
-def has_candidate(service: Service) -> bool:
+def has_new_revision(service: Service) -> bool:
     """Returns whether an unfinished update tries a new version in place of one that has run."""
     is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
     return is_updating and has_fallback(service) and not service.pending_delete
 
 
 def serving_specs(service: Service) -> tuple[ServiceSpec, ...]:
-    """Returns the latest revision, and the stable one until a candidate has replaced it."""
+    """Returns the latest revision, and the stable one until a new revision has replaced it."""
     is_held_back = has_fallback(service) and is_waiting(service) and not service.pending_delete
-    return (service.spec, service.previous.spec) if is_held_back or has_candidate(service) else (service.spec,)
+    return (service.spec, service.previous.spec) if is_held_back or has_new_revision(service) else (service.spec,)
 
 
 def endpoint_mode(service: Service) -> EndpointMode.ValueType:

@@ -1,7 +1,7 @@
 """Reads the revisions of a service. No I/O. docs/decisions/0097-revisions.md has the model.
 
 A service keeps two: the *latest* in `Service.spec`, and the *previous* one. `Service.stable_revision` says which of
-them has last succeeded. Until that is the latest one, the latest one is a *candidate*.
+them has last succeeded. Until that is the latest one, the latest one is called the *new revision*.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def is_stable(service: Service) -> bool:
 
 
 def has_fallback(service: Service) -> bool:
-    """Returns whether the latest revision is a candidate, and the previous one is the stable one."""
+    """Returns whether the latest revision has yet to succeed, and the previous one is the stable one."""
     return service.HasField("stable_revision") and service.stable_revision != service.revision
 
 
@@ -45,7 +45,7 @@ def belongs_to(task: Task, revision: AnyRevision) -> bool:
     return task.spec_version == revision.spec_version and task.spec.placement == revision.spec.task.placement
 
 
-def without_candidate(service: Service) -> Service:
+def without_new_revision(service: Service) -> Service:
     """Returns a service as if its latest revision had not been deployed: the previous one with the present settings."""
     view = Service()
     view.CopyFrom(service)

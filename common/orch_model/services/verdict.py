@@ -26,7 +26,7 @@ from orch_model.services.modes import (
     routes_to_tasks,
     slot_of,
 )
-from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_candidate
+from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_new_revision
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.vacancies import has_finished_its_work, is_current, is_unplaced, not_restarted
@@ -109,18 +109,18 @@ def start_trial_of_count(service: Service, now_ms: int) -> None:
 
 
 def is_judged_by_requests(service: Service) -> bool:
-    """Returns whether its answers to requests can still fail the candidate of a service."""
+    """Returns whether its answers to requests can still fail the new revision of a service."""
     is_forced = service.update_status.canary == types.CANARY_STAGE_FORCED
-    return has_candidate(service) and routes_to_tasks(service.spec) and not is_forced
+    return has_new_revision(service) and routes_to_tasks(service.spec) and not is_forced
 
 
 def judge(evidence: Evidence) -> Verdict:
     """Returns the verdict on a service. A failure stands until the service works, or a new trial starts."""
     service = evidence.service
     desired = desired_tasks(service)
-    has_waiting_candidate = has_fallback(service) and is_waiting(service)
+    has_waiting_revision = has_fallback(service) and is_waiting(service)
     # The runs of a schedule have outcomes of their own.
-    if service.is_skipped or (is_scheduled(service) and not has_waiting_candidate):
+    if service.is_skipped or (is_scheduled(service) and not has_waiting_revision):
         return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return Verdict(

@@ -197,7 +197,7 @@ class _Check:
         severity = Severity.WARNING
         if kind == "service" and not is_job(self.service):
             running = len({slot_of(task) for task in self._running.values()})
-            # The stable revision of a global service may have more nodes than its candidate.
+            # The stable revision of a global service may have more nodes than its new revision.
             wanted = max(self._desired, running) if is_global(self.service) else self._desired
             summary += f" ({running} of {counted(wanted, 'replica')} running)"
             has_steady_task = any(task_id not in self._unsteady for task_id in self._running)

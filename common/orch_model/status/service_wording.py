@@ -302,7 +302,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
 
 
 def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
-    """Describes a candidate whose dependency has been rolled back."""
+    """Describes a new revision whose dependency has been rolled back."""
     stack = snapshot.stack_name(service)
     return Finding(
         "dependency",

@@ -1,9 +1,9 @@
 """The life of a release. docs/decisions/0097-revisions.md has the model.
 
-- `changes` takes a new spec, and `revisions` decides which revision is stable and which is the candidate.
-- `dependencies` holds a candidate back, and `revision_choice` says which revision each slot gets meanwhile and
+- `changes` takes a new spec, and `revisions` decides which revision is stable and which is new.
+- `dependencies` holds a new revision back, and `revision_choice` says which revision each slot gets meanwhile and
   afterwards.
-- `first_batch` says when a candidate may spread.
+- `first_batch` says when a new revision may spread.
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `pods` and `pod_versions` give a pod one rollout.
 - `entrances` keeps and moves routes and ports, and `retirement` removes pruned services last.

@@ -82,7 +82,7 @@ def _with_changed_container(container: Service, spec: ServiceSpec) -> Service:
 
 
 def _with_changed_job(edited: Service, job: Service, now_ms: int) -> Service:
-    """Starts a run if the job has no schedule. Otherwise, its runs get a candidate once that has ended its wait."""
+    """Starts a run if the job has no schedule. Otherwise, its runs get a new revision once that has ended its wait."""
     if not is_scheduled(edited):
         edited = with_new_run(edited, now_ms)
         edited.job_status.CopyFrom(JobStatus(iteration=job.job_status.iteration))

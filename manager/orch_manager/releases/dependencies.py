@@ -47,7 +47,7 @@ class Readiness:
         self.ready: defaultdict[int, set[Slot]] = defaultdict(set)
         #: By condition, the slots that meet it now.
         self.available: defaultdict[int, set[Slot]] = defaultdict(set)
-        #: Like `available`, but for the stable revision of a dependency that has a candidate.
+        #: Like `available`, but for the stable revision of a dependency that has a new revision.
         self.stable: defaultdict[int, set[Slot]] = defaultdict(set)
         self.failed: set[Slot] = set()
 
@@ -110,12 +110,15 @@ def _has_done_its_work(service: Service) -> bool:
 
 
 def is_abandoned(service: Service) -> bool:
-    """Returns whether a wait is that of a retiring service's candidate. It stays: the migration may be pruned too."""
+    """Returns whether a wait is that of a retiring service's new revision.
+
+    It stays: the migration may be pruned too.
+    """
     return service.is_retiring and not is_stable(service) and not service.wait.accepts_stable
 
 
 def is_stranded(service: Service, rolled_back: Service) -> bool:
-    """Returns whether a candidate waits for an update that has been rolled back, and so never starts."""
+    """Returns whether a new revision waits for an update that has been rolled back, and so never starts."""
     name = rolled_back.spec.annotations.name
     needs_it = any(each.required and each.service == name for each in service.spec.depends_on)
     if not needs_it or is_scheduled(rolled_back):

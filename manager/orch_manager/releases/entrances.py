@@ -110,7 +110,7 @@ def keep_entrances(edited: Service, service: Service) -> None:
             # One that the service no longer serves may have another owner by now.
             if key in served and not is_removed_in_place:
                 # A route's settings, such as its certificate, change in place, so the served ones are the latest. A
-                # port must lead to the old tasks, and the served one may have a candidate's target or host mode.
+                # port must lead to the old tasks, and the served one may have a new revision's target or host mode.
                 kept.setdefault(key, Entrance(route=served[key].route) if each.HasField("route") else each)
     _store(edited, kept)
     returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}
@@ -184,7 +184,7 @@ class _Holder:
 
     @cached_property
     def stable_entrances(self) -> dict[_Key, Entrance]:
-        """What the stable revision declares, while there is a candidate."""
+        """What the stable revision declares, while there is a new revision."""
         return _declared(self.service, self.service.previous.spec) if has_fallback(self.service) else {}
 
     @property
@@ -281,7 +281,7 @@ def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> 
         return giver
     if not giver.can_answer:
         return successor  # an unproven task is better than none
-    # Both can answer. Once it has passed, an entrance returns only from a failing candidate that has brought it.
+    # Both can answer. Once it has passed, an entrance returns only from a failing new revision that has brought it.
     has_passed = all(each.stands_by(key) for each in givers)
     must_return = successor.is_failing and key not in successor.stable_entrances
     return successor if has_passed and not must_return else giver

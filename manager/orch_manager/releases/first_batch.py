@@ -1,4 +1,4 @@
-"""The first batch of a rollout, which lasts until one replica of the candidate has passed.
+"""The first batch of a rollout, which lasts until one replica of the new revision has passed.
 
 A replica passes when its health check does. Without one, it must stay up for the monitor period. In a pod, each member
 must pass. Until then no further batch begins, and the stable revision keeps its slots, so an early crash does no harm.

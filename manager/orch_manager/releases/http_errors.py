@@ -1,4 +1,4 @@
-"""Judges a candidate by its answers to requests, and promotes a canary that has done well.
+"""Judges a new revision by its answers to requests, and promotes a canary that has done well.
 
 The counts stay in the leader's memory. Only a baseline and a failure are stored. The failure action then follows.
 "Requests are evidence" in docs/reference/services.md has the rules.
@@ -24,7 +24,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.ingress.entrances import served_routes
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
-from orch_model.services.releases import compared_versions, fails_requests, has_candidate
+from orch_model.services.releases import compared_versions, fails_requests, has_new_revision
 from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
@@ -38,52 +38,52 @@ _DEVIATIONS: Final = 2.5
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The answers of a candidate and of the stable version, each with its total before the candidate's first."""
+    """The answers of the new and of the stable version, each with its total before the new revision's first."""
 
-    candidate: AnswerHistory
+    new: AnswerHistory
     stable: AnswerHistory
-    candidate_before: Answers
+    new_before: Answers
     stable_before: Answers
     now_s: float
     #: The stable version's answers according to an earlier leader.
     stored_baseline: Answers | None = None
 
     def failure(self) -> RequestFigures | None:
-        """Returns the figures that fail the candidate, if there are any."""
+        """Returns the figures that fail the new revision, if there are any."""
         stable = self.baseline()
         if stable is None:
             return None
-        for candidate in self._candidate_spans():
-            if _is_clearly_worse(candidate, stable):
+        for new in self._new_revision_spans():
+            if _is_clearly_worse(new, stable):
                 return RequestFigures(
-                    requests=candidate.requests,
-                    errors=candidate.errors,
+                    requests=new.requests,
+                    errors=new.errors,
                     stable_requests=stable.requests,
                     stable_errors=stable.errors,
                 )
         return None
 
     def has_done_well(self) -> bool:
-        """Returns whether the candidate is known to work. A fault that hits both versions leaves that open."""
-        whole, recent = self._candidate_spans()
+        """Returns whether the new revision is known to work. A fault that hits both versions leaves that open."""
+        whole, recent = self._new_revision_spans()
         return whole.requests >= defaults.PROMOTION_REQUESTS and max(whole.error_share, recent.error_share) <= _MARGIN
 
     def has_traffic(self) -> bool:
         """Returns whether either version has had requests lately."""
         if self.stored_baseline is not None and not self.stable.periods:
             return True  # stored figures have no time, so they count as recent
-        return max(self.candidate.last_period_s, self.stable.last_period_s) >= self.now_s - _RECENT_S
+        return max(self.new.last_period_s, self.stable.last_period_s) >= self.now_s - _RECENT_S
 
-    def _candidate_spans(self) -> tuple[Answers, Answers]:
+    def _new_revision_spans(self) -> tuple[Answers, Answers]:
         """Returns all its answers and the recent ones. A canary's good hours must not hide that it fails now."""
-        whole = self.candidate.total.since(self.candidate_before)
-        recent = self.candidate.since(self.now_s - _RECENT_S)
+        whole = self.new.total.since(self.new_before)
+        recent = self.new.since(self.now_s - _RECENT_S)
         return whole, recent if recent.requests < whole.requests else whole
 
     def baseline(self) -> Answers | None:
         """Returns the stable version's worst span that ends with its last answer, or None if it has too few answers.
 
-        When a database fails, the stable version's good minutes before that must not count against the candidate.
+        When a database fails, the stable version's good minutes before that must not count against the new revision.
         """
         starts = [self.stable_before, *(total for _, total in self.stable.periods)]
         spans = [self.stable.total.since(start) for start in starts]
@@ -91,10 +91,10 @@ class Comparison:
         return max(usable, key=lambda span: (span.error_share, span.requests), default=self.stored_baseline)
 
 
-def _is_clearly_worse(candidate: Answers, stable: Answers) -> bool:
-    if candidate.errors < defaults.EVIDENCE_ERRORS or candidate.error_share <= stable.error_share + _MARGIN:
+def _is_clearly_worse(new: Answers, stable: Answers) -> bool:
+    if new.errors < defaults.EVIDENCE_ERRORS or new.error_share <= stable.error_share + _MARGIN:
         return False
-    return _share_bound(candidate, -_DEVIATIONS) > _share_bound(stable, _DEVIATIONS)
+    return _share_bound(new, -_DEVIATIONS) > _share_bound(stable, _DEVIATIONS)
 
 
 def _share_bound(answers: Answers, deviations: float) -> float:
@@ -110,7 +110,7 @@ class _Count:
 
     #: The compared versions, and the start of the update.
     update: tuple[int, int, int]
-    candidate_before: Answers
+    new_before: Answers
     stable_before: Answers
     #: The monotonic time since which the update lacks only the nodes' reports.
     ended_s: float = math.inf
@@ -119,7 +119,7 @@ class _Count:
 
 
 class RequestJudge:
-    """The control loop that fails and promotes candidates. Reports, changes and `promote_after` wake it.
+    """The control loop that fails and promotes new revisions. Reports, changes and `promote_after` wake it.
 
     Args:
         traffic: has the answers of each version.
@@ -137,12 +137,12 @@ class RequestJudge:
         self._promotions_ms: dict[str, int | None] = {}
 
     def reset(self, reader: StoreReader) -> None:
-        """Queues the services that have a candidate. The counts stay, because a step may only have been undone."""
+        """Queues the services that have a new revision. The counts stay, because a step may only have been undone."""
         self._dirty = set(self._counts)
         replay(self.observe, reader.all(Service))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Queues a service that has or had a candidate, or whose promotion depends on the changed task."""
+        """Queues a service that has or had a new revision, or whose promotion depends on the changed task."""
         item = new or old
         if isinstance(item, Task) and item.service_id in self._promotions_ms:
             self._dirty.add(item.service_id)
@@ -150,7 +150,7 @@ class RequestJudge:
             self._dirty.add(object_id)
 
     def has_work(self) -> bool:
-        """Returns whether a candidate has changed or has new answers."""
+        """Returns whether a new revision has changed or has new answers."""
         return bool(self._dirty or self._traffic.answered)
 
     def step(self, transaction: Transaction) -> int | None:
@@ -188,7 +188,7 @@ class RequestJudge:
         return reported_s < count.ended_s or comparison.failure() is not None
 
     def _compare(self, reader: StoreReader, service: Service) -> Comparison:
-        candidate, stable = self._traffic.answers(service)
+        new, stable = self._traffic.answers(service)
         # A renamed service has no stable revision, so it is compared with the service whose routes it takes over.
         if giver := reader.get(Service, service.trial.giver_id):
             latest, previous = self._traffic.answers(giver)
@@ -198,15 +198,13 @@ class RequestJudge:
         update = (*compared_versions(service), service.update_status.started_at_unix_ms)
         count = self._counts.get(service.id)
         if count is None or count.update != update:
-            count = self._counts[service.id] = _Count(update, candidate.total, stable.total)
-        if candidate.total == count.candidate_before:  # it may take minutes to start
+            count = self._counts[service.id] = _Count(update, new.total, stable.total)
+        if new.total == count.new_before:  # it may take minutes to start
             count.stable_before = stable.total
         stored = None
         if service.trial.baseline_requests:
             stored = Answers(service.trial.baseline_requests, service.trial.baseline_errors)
-        return Comparison(
-            candidate, stable, count.candidate_before, count.stable_before, self._clock.monotonic_s(), stored
-        )
+        return Comparison(new, stable, count.new_before, count.stable_before, self._clock.monotonic_s(), stored)
 
     def _judge(self, transaction: Transaction, service: Service) -> None:
         comparison = self._compare(transaction, service)
@@ -287,7 +285,7 @@ def _is_judged(service: Service) -> bool:
         return False
     if service.trial.giver_id:
         return not service.pending_delete
-    return is_judged_by_requests(service) or (has_candidate(service) and _promotes_itself(service))
+    return is_judged_by_requests(service) or (has_new_revision(service) and _promotes_itself(service))
 
 
 def _promotes_itself(service: Service) -> bool:

@@ -1,7 +1,7 @@
 """Makes one release out of the changes to the members of a pod. See docs/decisions/0089-pods.md.
 
 The revisions that run together have the same `TaskSpec.pod_version`. When one member needs new tasks, all get another
-number. So they all have a candidate, and a stable revision to return to, by the rules for a single service.
+number. So they all have a new revision, and a stable revision to return to, by the rules for a single service.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def join_pod(reader: StoreReader, new: Service) -> None:
 
 
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
-    """Yields the services in the pod of a write, except a sharer that came with a candidate which is given up."""
+    """Yields the services in the pod of a write, except a sharer that came with a new revision which is given up."""
     for mate in pod_services(reader, Service(spec=write.spec)):
         if is_leaving(mate):
             continue
@@ -104,15 +104,15 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
     if not stored:
         return 0
     _, first = stored[0]
-    has_candidate = has_fallback(first) and is_pod_release(first)
+    has_new_revision = has_fallback(first) and is_pod_release(first)
     must_move = any(_must_move(reader, spec, current) for spec, current in stored)
     names = {name_of(current) for _, current in stored}
     left_out = [mate for mate in pod_services(reader, first) if name_of(mate) not in names]
     for number in (pod_version(first), pod_version(first.previous)):
         if any(pod_version(mate) == number and is_given_up(reader, mate) for mate in left_out):
             continue  # that sharer would join the new pods
-        # New limits or constraints need no new pods, but they are part of a candidate that is under way.
-        may_adjust = number == pod_version(first) and not (has_candidate or must_move)
+        # New limits or constraints need no new pods, but they are part of a new revision that is under way.
+        may_adjust = number == pod_version(first) and not (has_new_revision or must_move)
         if all(_is_in_version(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
             return number
     services = [current for _, current in stored]

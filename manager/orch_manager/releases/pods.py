@@ -1,4 +1,4 @@
-"""A pod has one rollout, which is its owner's. `pod_versions` makes its candidate."""
+"""A pod has one rollout, which is its owner's. `pod_versions` makes its new revision."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def revision_beside(partner: Task, sharer: Service) -> AnyRevision | None:
         task = revision.spec.task
         if partner_of(task) == partner.service_name and task.pod_version == partner.spec.pod_version:
             return revision
-    # The pods of a replaced candidate serve until their successors do. A sharer that came later was never in them.
+    # The pods of a replaced revision serve until their successors do. A sharer that came later was never in them.
     was_in_pod = partner_of(sharer.previous.spec.task) == partner.service_name
     if was_in_pod and has_fallback(sharer) and not sharer.is_retiring:
         return sharer.previous
@@ -79,7 +79,7 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
 
 
 def added_sharers(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the sharers that have come with the candidate of a pod, and so have nothing to return to."""
+    """Returns the sharers that have come with the new revision of a pod, and so have nothing to return to."""
     owner, *sharers = rollout_members(reader, service)
     if not (has_fallback(owner) and is_pod_release(owner)):
         return []
@@ -92,7 +92,7 @@ def added_sharers(reader: StoreReader, service: Service) -> list[Service]:
 
 
 def as_given_up(sharer: Service) -> Service:
-    """Returns a copy of one of the `added_sharers` after a rollback. It runs while the candidate's pods do."""
+    """Returns a copy of one of the `added_sharers` after a rollback. It runs while the new revision's pods do."""
     edited = copy_of(sharer)
     edited.is_retiring = bool(sharer.stack_id)  # only a stack's release ends a retirement
     return edited

@@ -89,8 +89,8 @@ def _present_uses(service: Service | None) -> set[str]:
     is_scaled_to_zero = desired_tasks(service) == 0 and not is_dormant(service) and not is_job(service)
     if is_scaled_to_zero:
         return set()
-    has_waiting_candidate = is_waiting(service) and not is_stable(service)
-    return _exclusive_uses(service.previous.spec if has_waiting_candidate else service.spec)
+    has_waiting_revision = is_waiting(service) and not is_stable(service)
+    return _exclusive_uses(service.previous.spec if has_waiting_revision else service.spec)
 
 
 def _clashes(held: Iterable[str], wanted: Container[str], ordered: Sequence[str]) -> Iterator[str]:

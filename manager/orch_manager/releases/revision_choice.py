@@ -1,11 +1,11 @@
 """Decides which revision a slot gets. Scaling, waking, healing and draining only decide which slots need a task.
 
-- While a candidate waits for a dependency, the stable revision has all slots.
-- At the canary stage and in a pause, it has those that the candidate has not reached.
-- During a rollout, it keeps those until a task of the candidate has passed. New tasks then get the candidate.
+- While a new revision waits for a dependency, the stable revision has all slots.
+- At the canary stage and in a pause, it has those that the new revision has not reached.
+- During a rollout, it keeps those until a task of the new revision has passed. New tasks then get the new revision.
 - With start-first, an old task serves beside the new one until then. If the rollout fails first, the new one stops.
-- It never returns to a slot whose volume a candidate has taken over, which may have converted the files.
-- A rollout that begins with `orch stack start` gives the candidate all slots (see `stops`).
+- It never returns to a slot whose volume a new revision has taken over, which may have converted the files.
+- A rollout that begins with `orch stack start` gives the new revision all slots (see `stops`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from orch_manager.state import task_states
 from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
 from orch_model.services.modes import Slot, is_job
 from orch_model.services.pods import keeps_partner
-from orch_model.services.releases import has_candidate
+from orch_model.services.releases import has_new_revision
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import (
     AnyRevision,
@@ -27,7 +27,7 @@ from orch_model.services.revisions import (
     is_stable,
     is_waiting,
     waits_for_data,
-    without_candidate,
+    without_new_revision,
 )
 from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import MAY_COMPLETE
@@ -41,13 +41,13 @@ from orch_proto.types_pb2 import (
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """How far a candidate has come."""
+    """How far a new revision has come."""
 
     #: The service's tasks, including finished ones.
     tasks: Mapping[Slot, Sequence[Task]]
-    #: While the rollout `is_held`, the slots that the candidate has. Otherwise None.
-    candidate_slots: set[Slot] | None
-    #: Whether the stable revision can get tasks, and no replica of the candidate has passed (see `first_batch`).
+    #: While the rollout `is_held`, the slots that the new revision has. Otherwise None.
+    new_revision_slots: set[Slot] | None
+    #: Whether the stable revision can get tasks, and no replica of the new revision has passed (see `first_batch`).
     is_in_first_batch: bool
 
 
@@ -57,16 +57,16 @@ def revision_for(slot: Slot, service: Service, reach: Reach) -> AnyRevision | No
         return None
     if is_waiting(service):
         return _revision_while_waiting(slot, service, reach.tasks.get(slot, ()))
-    if reach.candidate_slots is not None:
-        return service if slot in reach.candidate_slots else service.previous
+    if reach.new_revision_slots is not None:
+        return service if slot in reach.new_revision_slots else service.previous
     if reach.is_in_first_batch and _is_still_stable(slot, service, reach):
         return service.previous
     return service
 
 
 def serving_service(service: Service) -> Service:
-    """Returns a service without its candidate while that waits, and otherwise as it is."""
-    return without_candidate(service) if _previous_serves(service) else service
+    """Returns a service without its new revision while that waits, and otherwise as it is."""
+    return without_new_revision(service) if _previous_serves(service) else service
 
 
 def is_held(service: Service) -> bool:
@@ -76,12 +76,12 @@ def is_held(service: Service) -> bool:
 
 
 def shares_slots(service: Service) -> bool:
-    """Returns whether both the stable revision and a candidate can get tasks."""
-    return has_candidate(service) and not is_waiting(service) and keeps_partner(service)
+    """Returns whether both the stable revision and a new revision can get tasks."""
+    return has_new_revision(service) and not is_waiting(service) and keeps_partner(service)
 
 
-def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
-    """Returns the slots of a candidate whose rollout `is_held`. `tasks` has every slot that may be chosen."""
+def new_revision_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
+    """Returns the slots of a new revision whose rollout `is_held`. `tasks` has every slot that may be chosen."""
     lost = [slot for slot in sorted(tasks) if is_lost(slot, service)]
     reached, others = [], []
     for slot in sorted(tasks.keys() - lost):
@@ -107,7 +107,7 @@ def _canary_order(service: Service, tasks: Sequence[Task]) -> tuple[bool, bool, 
 
 
 def is_lost(slot: Slot, service: Service) -> bool:
-    """Returns whether a candidate has taken over the data of a slot."""
+    """Returns whether a new revision has taken over the data of a slot."""
     lost = service.previous.lost_slots
     index = bisect_left(lost, str(slot))
     return index < len(lost) and lost[index] == str(slot)
@@ -162,7 +162,7 @@ def _has_run_once(task: Task) -> bool:
 
 
 def _has_reached(service: Service, tasks: Sequence[Task]) -> bool:
-    """Returns whether the candidate has a live task in a slot, or had the last one."""
+    """Returns whether the new revision has a live task in a slot, or had the last one."""
     if live := [task for task in tasks if task_states.should_run(task)]:
         return any(belongs_to(task, service) for task in live)
     last = task_states.newest(tasks)
@@ -187,7 +187,7 @@ def _is_still_stable(slot: Slot, service: Service, reach: Reach) -> bool:
     if tasks:
         live = [task for task in tasks if task_states.should_run(task)]
         return bool(live) and all(belongs_to(task, service.previous) for task in live)
-    # The slots that the release itself adds are the candidate's, and so are those of a service without tasks.
+    # The slots that the release itself adds are the new revision's, and so are those of a service without tasks.
     if isinstance(slot, str) or slot > service.previous.spec.mode.replicated.replicas:
         return False
     others = (task for own in reach.tasks.values() for task in own if task_states.should_run(task))

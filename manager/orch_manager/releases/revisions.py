@@ -1,7 +1,7 @@
 """Makes the revisions of a service, and decides which earlier one it keeps.
 
-- A change of the program (all that replaces, resizes or moves tasks) makes a candidate.
-- A second candidate replaces the first, and never the stable revision.
+- A change of the program (all that replaces, resizes or moves tasks) makes a new revision.
+- A second new revision replaces the first, and never the stable revision.
 - A change in place to the stable revision makes a revision that is stable at once, since it takes over running tasks.
 - Settings and routes make no revision. If they change after a release has succeeded, they survive its rollback.
 """
@@ -50,11 +50,11 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
     if is_new_program and has_fallback(edited) and effects.is_same_program(service.previous.spec, spec):
         return_to_stable(edited)
     elif is_new_program:
-        _add_candidate(edited)
+        _add_new_revision(edited)
     elif _is_rollback_step(old, spec) and is_settled:
         _replace_in_place(edited)
     elif service.HasField("previous") and _is_rollback_step(service.previous.spec, old):
-        if has_succeeded:  # otherwise the change is part of the candidate
+        if has_succeeded:  # otherwise the change is part of the new revision
             _carry_over(old, spec, edited.previous.spec)
     elif spec != old and spec.task.force_update == old.task.force_update:
         # There is no earlier program, so a rollback may as well undo this change, as it does in Swarm.
@@ -64,7 +64,7 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
 
 
 def return_to_stable(service: Service) -> None:
-    """Gives up the candidate of an editable service. The caller then restores the spec and `spec_version`."""
+    """Gives up the new revision of an editable service. The caller then restores the spec and `spec_version`."""
     _keep_as_previous(service, RELEASE_OUTCOME_SUPERSEDED)
     service.revision = service.stable_revision
 
@@ -81,13 +81,13 @@ def _is_monitored(service: Service) -> bool:
 
 
 def _counts_as_succeeded(service: Service) -> bool:
-    """Returns whether a candidate that is replaced before its verdict becomes the stable revision all the same."""
+    """Returns whether a new revision that is replaced before its verdict becomes the stable revision all the same."""
     if is_stopped(service):
         return False  # it may never have had a task
     if _is_monitored(service):
         return True  # all its tasks have lasted, and Docker's client has reported success
     if partner_of(service.spec.task) and pod_version(service):
-        return False  # it may have come with a candidate, and must not enter the stable pods
+        return False  # it may have come with a new revision, and must not enter the stable pods
     if service.trial.giver_id or any(each.is_standby for each in service.entrances):
         return False  # the service that it is to succeed has the stable revision
     is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
@@ -96,12 +96,12 @@ def _counts_as_succeeded(service: Service) -> bool:
     return is_first and not (has_failed or is_waiting(service) or service.trial.cause == CAUSE_RESTARTING)
 
 
-def _add_candidate(service: Service) -> None:
+def _add_new_revision(service: Service) -> None:
     number = _next_number(service)
     if is_stable(service):
         _keep_as_previous(service, RELEASE_OUTCOME_SUCCEEDED)
     elif not has_fallback(service):
-        # Without a stable revision, keep the one whose tasks may still serve. A waiting candidate has none.
+        # Without a stable revision, keep the one whose tasks may still serve. A waiting new revision has none.
         if is_waiting(service) and service.HasField("previous"):
             service.previous.outcome = RELEASE_OUTCOME_SUPERSEDED
         else:

@@ -72,7 +72,10 @@ def record_verdict(
 
 
 def _pod_works(transaction: Transaction, service: Service) -> bool:
-    """Returns whether the other members let a candidate succeed. The owner judges for all, and its sharers follow."""
+    """Returns whether the other members let a new revision succeed.
+
+    The owner judges for all, and its sharers follow.
+    """
     owner, *sharers = rollout_members(transaction, service)
     if owner.id != service.id:
         return owner.outcome in _GOOD

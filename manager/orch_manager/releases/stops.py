@@ -3,7 +3,7 @@
 A stopped service accepts changes, but its wait, its rollout and its verdict stand still. So nothing succeeds without
 having run. After the start, no revision gets a task while a dependency is on its way: the stable one would meet a
 migration that was deployed meanwhile. If the dependency fails, the stable revision serves as in any other release.
-Otherwise the candidate gets all slots at once, so only a rollback can bring the stable revision back.
+Otherwise the new revision gets all slots at once, so only a rollback can bring the stable revision back.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def as_stopped(service: Service, now_ms: int) -> Service:
     if edited.HasField("autoscale"):
         edited.autoscale.short_since_unix_ms = 0
     if _is_spreading(service):
-        # Otherwise, the start would give every slot to an unproven candidate, including those that still worked.
+        # Otherwise, the start would give every slot to an unproven revision, including those that still worked.
         edited.update_status.state = UPDATE_STATE_PAUSED
         edited.update_status.message = "update paused: the service was stopped before it had finished"
     return edited
@@ -97,7 +97,10 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
 
 
 def _unmet_new_constraints(reader: StoreReader, service: Service) -> str:
-    """Returns why a candidate would take all slots only to wait for a node. A global one takes none without a node."""
+    """Returns why a new revision would take all slots only to wait for a node.
+
+    A global one takes none without a node.
+    """
     constraints = constraints_of(service.spec.task)
     is_new = has_fallback(service) and constraints != constraints_of(service.previous.spec.task)
     if not is_new or is_global(service) or service.rolls_with_pod:
@@ -124,7 +127,7 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
         edited.wait.message = "waits for the release that removes it"
     elif is_stable(service):
         edited.ClearField("wait")
-    else:  # its candidate goes on waiting
+    else:  # its new revision goes on waiting
         edited.wait.reason = WAIT_REASON_UNCHECKED
         edited.wait.message = UNCHECKED
     return edited

@@ -24,7 +24,7 @@ class Results:
     #: The errors of requests for which no task accepted a connection.
     unconnected_by_node: Counter[str] = field(default_factory=Counter)
     errors_by_cause: Counter[FailingRoute.Cause.ValueType] = field(default_factory=Counter)
-    #: The highest and the lowest version are enough to tell a candidate from the stable one.
+    #: The highest and the lowest version are enough to tell the new revision from the stable one.
     failing_versions: set[int] = field(default_factory=set)
     #: Whether requests were waiting for a task.
     is_holding: bool = False

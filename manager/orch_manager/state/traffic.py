@@ -16,7 +16,7 @@ from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import held_routes
 from orch_model.ingress.guards import with_covered_hosts
-from orch_model.services.releases import compared_versions, has_candidate
+from orch_model.services.releases import compared_versions, has_new_revision
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
 from orch_proto.dispatcher_pb2 import Heartbeat, RouteCounts, TrafficReport
@@ -54,7 +54,7 @@ class TrafficTable:
         self.requested: set[str] = set()
         #: By service ID and version, over all routes.
         self._answers: dict[str, dict[int, AnswerHistory]] = {}
-        #: The services with a candidate that have new answers, until `RequestJudge` takes them.
+        #: The services with a new revision that have new answers, until `RequestJudge` takes them.
         self.answered: set[str] = set()
         #: Whether `requested` has grown, and what to call when it, `answered` or `results` has.
         self.has_news = False
@@ -153,15 +153,15 @@ class TrafficTable:
                 if history := histories.get(each.spec_version):
                     histories[each.spec_version] = history.with_report(each.requests, each.errors, now_s)
             self._answers[service_id] = histories
-            if has_candidate(service) or service.trial.giver_id:
+            if has_new_revision(service) or service.trial.giver_id:
                 self.answered.add(service_id)
                 self.on_news()
 
     def answers(self, service: Service) -> tuple[AnswerHistory, AnswerHistory]:
-        """Returns the answers of a service's candidate and of its stable version."""
+        """Returns the answers of a service's new revision and of its stable version."""
         histories = self._answers.get(service.id, {})
-        candidate, stable = compared_versions(service)
-        return histories.get(candidate, AnswerHistory()), histories.get(stable, AnswerHistory())
+        new, stable = compared_versions(service)
+        return histories.get(new, AnswerHistory()), histories.get(stable, AnswerHistory())
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
         """Notes that an ingress node has requests for these services, which wakes the idle ones."""

@@ -105,8 +105,8 @@ def test_a_rollback_starts_a_server_that_has_once_exited(*, of_stack: bool, is_s
     run(scenario())
 
 
-def test_a_retiring_service_does_not_start_its_candidate() -> None:
-    """The migration that the candidate has waited for is pruned too, and has never run."""
+def test_a_retiring_service_does_not_start_its_new_revision() -> None:
+    """The migration that the new revision has waited for is pruned too, and has never run."""
 
     async def scenario() -> None:
         waiting = stack(single("web", V2 + AFTER_GATE), single("gate", NOWHERE))

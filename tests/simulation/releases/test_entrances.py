@@ -102,7 +102,7 @@ async def running(*, has_visitors: bool = False, **services: Any) -> AsyncIterat
 
 @pytest.mark.parametrize("published", [8800, ""])
 def test_each_task_is_reached_at_its_own_port(published: int | str) -> None:
-    """That includes the canary of a replaced candidate, and a new task of the stable revision."""
+    """That includes the canary of a replaced revision, and a new task of the stable revision."""
 
     async def scenario() -> None:
         async with running(web=site(1, published=published)) as shop:
@@ -146,7 +146,7 @@ def test_each_task_is_reached_with_its_own_protocol() -> None:
 
 
 def test_the_stable_revision_keeps_what_only_it_has() -> None:
-    """Nobody else can take it until the candidate has replaced it."""
+    """Nobody else can take it until the new revision has replaced it."""
 
     async def scenario() -> None:
         async with running(web=site(1, proxy_protocol="v2") | {"networks": ["both", "old"]}) as shop:
@@ -168,7 +168,7 @@ def test_the_stable_revision_keeps_what_only_it_has() -> None:
 
 
 def test_an_automatic_rollback_closes_no_entrance() -> None:
-    """The candidate's own entrances go with it."""
+    """The new revision's own entrances go with it."""
 
     async def scenario() -> None:
         async with running(web=site(1)) as shop:

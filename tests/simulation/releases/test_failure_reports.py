@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]
 
 @simulated
 async def test_the_serving_task_heads_its_slot(world: Pods) -> None:
-    """`orch service ps` lists the stopped candidates as history, although they are newer."""
+    """`orch service ps` lists the stopped tasks of the new revision as history, although they are newer."""
     world.shape = Shape(replicas=1, health_check=False)
     await Deploy().run(world)
     await Deploy("crashes late").run(world)
@@ -49,7 +49,7 @@ def test_the_summary_has_the_served_ports(port: str, served: str) -> None:
 
 
 def test_a_global_service_counts_the_nodes_of_its_stable_revision() -> None:
-    """Its candidate has no eligible node, which must not give "3 of 0"."""
+    """Its new revision has no eligible node, which must not give "3 of 0"."""
     story = play(Shape(replicas="global"), Deploy(), Deploy("unplaceable"))
     assert [each.summary for each in story.now.problems] == ["has a paused update (3 of 3 replicas running)"]
 

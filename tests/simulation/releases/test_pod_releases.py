@@ -120,8 +120,8 @@ async def test_a_new_constraint_of_a_sidecar_costs_no_pod(world: Pods) -> None:
 
 
 @simulated
-async def test_a_rollback_removes_the_sidecar_that_the_candidate_added(world: Pods) -> None:
-    """The stable pods keep running, also if a second candidate has changed that sidecar."""
+async def test_a_rollback_removes_the_sidecar_that_the_new_revision_added(world: Pods) -> None:
+    """The stable pods keep running, also if a second deploy has changed that sidecar."""
     await world.release(web=web(1))
     before = set(world.processes)
     for releases in ((2,), (3, 4)):
@@ -137,7 +137,7 @@ async def test_a_rollback_removes_the_sidecar_that_the_candidate_added(world: Po
 
 @simulated
 async def test_an_added_sidecar_stays_in_the_canary(world: Pods) -> None:
-    """A second candidate does not make its first revision stable."""
+    """A further change does not make its first revision stable."""
     await world.release(web=web(1) | CANARY, side=side(1))
     for release in (2, 3):
         assert await world.release(web=web(release) | CANARY, side=side(1), other=side(release)) == "canary"

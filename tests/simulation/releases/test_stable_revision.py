@@ -1,4 +1,4 @@
-"""What the stable revision keeps, and what it must not take back, while a candidate waits or is paused."""
+"""What the stable revision keeps, and what it must not take back, while a new revision waits or is paused."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_the_stable_revision_has_all_replicas(failure: Deploy, event: Operation,
 
 @pytest.mark.parametrize("then", [(), (Deploy(migration="fails"),)], ids=["paused", "waiting"])
 def test_an_old_database_returns_only_by_a_rollback(then: tuple[Operation, ...]) -> None:
-    """The candidate may have converted the files. That is still known when its tasks have left the history."""
+    """The new revision may have converted the files. That is still known when its tasks have left the history."""
     script = (Deploy(), Deploy("crashes"), *then, Scale(0), Scale(1))
     assert 1 not in releases(play(DATABASE, *script))
     assert releases(play(DATABASE, *script, RollBackService())) == [1]
@@ -57,12 +57,12 @@ def test_start_first_on_a_volume_is_warned_of_once() -> None:
     ids=["waits", "paused", "failed"],
 )
 def test_scaling_succeeds_while_a_rollout_is_held(hold: tuple[Operation, ...], *, pod: bool) -> None:
-    """The command waits for the replicas, not for the candidate."""
+    """The command waits for the replicas, not for the new revision."""
     story = play(Shape(replicas=3, migration="job", pod=pod), Deploy(), *hold, Scale(5))
     assert story.last.result.status == "done"
 
 
-def test_scaling_fails_if_a_slot_of_the_candidate_is_down() -> None:
+def test_scaling_fails_if_a_slot_of_the_new_revision_is_down() -> None:
     """After a stop-first update has failed, the service does not have the replicas that were asked for."""
     story = play(Shape(order="stop-first"), Deploy(), Deploy("crashes"), Scale(4))
     assert story.last.result.status == "failed"

@@ -65,14 +65,14 @@ def test_a_revision_that_never_ran_is_not_stable() -> None:
 
 
 @pytest.mark.parametrize("shape", [Shape(order="stop-first"), *SHAPES[1:]], ids=str)
-def test_the_stable_revision_serves_if_the_candidate_crashes_after_the_start(shape: Shape) -> None:
+def test_the_stable_revision_serves_if_the_new_revision_crashes_after_the_start(shape: Shape) -> None:
     story = play(shape, Deploy(), Maintain(Deploy("crashes")))
     assert story.last.result.text.endswith("start: failed")
     assert {each.release for each in story.now.processes} == {1}
 
 
 @pytest.mark.parametrize(("program", "release"), [("crashes", 2), ("unplaceable", 1)])
-def test_the_stable_revision_returns_only_to_a_volume_that_no_candidate_had(program: str, release: int) -> None:
+def test_the_stable_revision_returns_only_to_a_volume_that_no_new_revision_had(program: str, release: int) -> None:
     assert started(play(SHAPES[0], Deploy(), Maintain(Deploy(program))), "site") == {release}
 
 

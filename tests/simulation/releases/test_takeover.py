@@ -21,7 +21,7 @@ def unchecked(release: int, program: str = "good", *, replicas: int = 1) -> Entr
 
 
 @simulated
-async def test_a_failed_candidate_leaves_the_slot_to_the_old_task(world: Pods) -> None:
+async def test_a_failed_new_revision_leaves_the_slot_to_the_old_task(world: Pods) -> None:
     """It does not keep restarting beside it, where it would get requests. A second deploy tries again."""
     await world.release(web=unchecked(1))
     before = set(world.processes)
@@ -37,7 +37,7 @@ async def test_a_failed_candidate_leaves_the_slot_to_the_old_task(world: Pods) -
 
 
 @simulated
-async def test_added_replicas_do_not_vouch_for_a_candidate(world: Pods) -> None:
+async def test_added_replicas_do_not_vouch_for_a_new_revision(world: Pods) -> None:
     """They run between their crashes, but none has lasted."""
     await world.release(web=unchecked(1))
     before = set(world.processes)
@@ -81,7 +81,7 @@ async def test_a_drain_does_not_wait_for_the_monitor_period(world: Pods) -> None
     assert await release == "done"
 
 
-def test_a_crash_during_a_users_pause_stops_the_candidate() -> None:
+def test_a_crash_during_a_users_pause_stops_the_new_task() -> None:
     """It would get requests between its crashes for as long as the pause lasts."""
     story = play(Shape(replicas=1, health_check=False), Deploy(), Deploy("crashes late", hurry=True), Pause())
     assert [each.release for each in story.started] == [2]
@@ -90,7 +90,7 @@ def test_a_crash_during_a_users_pause_stops_the_candidate() -> None:
 
 @pytest.mark.parametrize("absence", [Drain(0), LoseNode(0)], ids=str)
 def test_a_node_returns_to_the_revision_that_it_had(absence: Operation) -> None:
-    """The stopped candidate is the slot's newest task, but has never had the slot."""
+    """The new revision's stopped task is the slot's newest task, but has never had the slot."""
     story = play(
         Shape(replicas="global", health_check=False), Deploy(), Deploy("crashes late"), absence, RestoreNodes()
     )

@@ -153,13 +153,13 @@ async def test_a_forced_drain_spares_the_data_of_a_stopped_service(cluster: Simu
 
 
 @simulated
-async def test_an_unproven_candidate_does_not_hide_a_loss(cluster: SimulatedCluster) -> None:
+async def test_an_unproven_revision_does_not_hide_a_loss(cluster: SimulatedCluster) -> None:
     """It may run without the data, but the stable revision may not."""
     await client(cluster).stacks.stop("shop")
-    candidate = database()
-    candidate.task.placement.ignore_volume_location = True
-    candidate.task.container.args.append("new")
-    await cluster.apply(stack(candidate))
+    changed = database()
+    changed.task.placement.ignore_volume_location = True
+    changed.task.container.args.append("new")
+    await cluster.apply(stack(changed))
     assert "volume data is lost with node2, and shop_db will wait" in await destroy_node2(cluster)
     assert copies(cluster)["node2"][0] == LOST
 

@@ -202,7 +202,7 @@ async def test_a_restore_is_an_event_with_the_time_of_its_data(cluster: Simulate
 
 @simulated
 async def test_a_restore_stays_with_the_stable_revision(cluster: SimulatedCluster) -> None:
-    """The candidate may not use the volume's node, but the task that serves does."""
+    """The new revision may not use the volume's node, but the task that serves does."""
     for node in ("node1", "nowhere"):
         await deploy(cluster, database(on=node))
         (result,) = await restore(cluster, [saved()])

@@ -365,8 +365,8 @@ class DeploymentPlanner:
                 start_waiting(restarted, self._now_ms)
             self._review(restarted)
             # `note_restored_release` must see such a service, to stop it from falling back to the abandoned revision.
-            restores_candidate = self._restored is not None and has_fallback(current)
-            if restarted != current or restores_candidate:
+            restores_new_revision = self._restored is not None and has_fallback(current)
+            if restarted != current or restores_new_revision:
                 self._same_spec_updates.append(restarted)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
 

@@ -28,7 +28,7 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, most_tasks
 from orch_model.services.releases import serving_specs
-from orch_model.services.revisions import without_candidate
+from orch_model.services.revisions import without_new_revision
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 
 
@@ -62,11 +62,11 @@ def follows_data(service: Service) -> bool:
 
 def serving_revisions(service: Service) -> list[Service]:
     """Returns a service and, while its stable revision can still get tasks, the service as that revision has it."""
-    return [service, without_candidate(service)] if len(serving_specs(service)) > 1 else [service]
+    return [service, without_new_revision(service)] if len(serving_specs(service)) > 1 else [service]
 
 
 def needs_its_data(service: Service) -> bool:
-    """Returns whether any revision that can get tasks `follows_data`. A candidate that does not may still fail."""
+    """Returns whether any revision that can get tasks `follows_data`. A new revision that does not may still fail."""
     if not any(spec.task.container.mounts for spec in serving_specs(service)):
         return False
     return any(map(follows_data, serving_revisions(service)))

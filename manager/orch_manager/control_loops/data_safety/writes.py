@@ -19,7 +19,7 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.services.modes import is_standalone
-from orch_model.services.revisions import without_candidate
+from orch_model.services.revisions import without_new_revision
 from orch_proto.objects_pb2 import WAIT_REASON_DATA, Service, Task, Wait
 
 
@@ -83,7 +83,7 @@ def wait_for_data(reader: StoreReader, service: Service) -> Wait | None:
     earlier = PendingState(reader)
     for member in pod:
         if member.HasField("previous"):
-            earlier.set(Service, member.id, without_candidate(member))
+            earlier.set(Service, member.id, without_new_revision(member))
     before, after = Survey(earlier), Survey(reader)
     for member in pod:
         away = {each.task.slot: each.obstacle for each in after.unsettled(member) if each.obstacle}

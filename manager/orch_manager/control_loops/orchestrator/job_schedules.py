@@ -91,7 +91,7 @@ def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> No
     status.last_execution_unix_ms = now_ms
     status.runs.add(number=service.spec_version, reason=reason, due_unix_ms=due_ms, started_at_unix_ms=now_ms)
     _trim(service)
-    if not has_fallback(service):  # otherwise the wait is that of a candidate, and the run has the stable revision
+    if not has_fallback(service):  # otherwise the wait is that of a new revision, and the run has the stable revision
         start_waiting(service, now_ms)
 
 

@@ -24,7 +24,7 @@ from orch_manager.state import task_states
 from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, is_scheduled, slot_of
-from orch_model.services.revisions import has_fallback, is_waiting, without_candidate
+from orch_model.services.revisions import has_fallback, is_waiting, without_new_revision
 from orch_proto.objects_pb2 import Service, Task
 
 
@@ -59,9 +59,9 @@ def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[
 def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
     service = context.service
-    has_waiting_candidate = has_fallback(service) and is_waiting(service)
-    if is_scheduled(service) and has_waiting_candidate:  # the schedule goes on with the stable revision
-        return _decide(replace(context, service=without_candidate(service))).for_stable_revision()
+    has_waiting_revision = has_fallback(service) and is_waiting(service)
+    if is_scheduled(service) and has_waiting_revision:  # the schedule goes on with the stable revision
+        return _decide(replace(context, service=without_new_revision(service))).for_stable_revision()
     return _decide(context)
 
 

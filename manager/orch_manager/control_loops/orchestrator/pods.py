@@ -36,7 +36,7 @@ from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import PAUSED
 from orch_model.services.restart import decide_restart
-from orch_model.services.revisions import without_candidate
+from orch_model.services.revisions import without_new_revision
 from orch_proto.objects_pb2 import Task
 
 
@@ -64,7 +64,7 @@ def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
             _follow(slots, partner, in_new_pods)
         elif revision is not None:
             if stable_slots is None:
-                stable_slots = Slots(replace(context, service=without_candidate(service)))
+                stable_slots = Slots(replace(context, service=without_new_revision(service)))
             _follow(stable_slots, partner, in_old_pods)
     decisions.extend(with_versions(slots, in_new_pods))
     decisions.extend(in_old_pods.for_stable_revision())

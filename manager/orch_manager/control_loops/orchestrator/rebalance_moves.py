@@ -60,7 +60,7 @@ def decide(context: ServiceContext) -> Decisions:
             arrival = _advance(task, ARRIVING).move
             decisions.actions += [_advance(task, LEAVING), Create(task.slot, describe(arrival), move=arrival)]
             batch -= 1
-    # While a candidate waits, only tasks of the stable revision move.
+    # While a new revision waits, only tasks of the stable revision move.
     return decisions.for_stable_revision() if is_waiting(context.service) else decisions
 
 

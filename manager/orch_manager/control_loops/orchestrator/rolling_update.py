@@ -117,9 +117,9 @@ def _adopt_placement(slots: Slots, decisions: Decisions) -> None:
 def _next_batch(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> list[Slot]:
     outdated = progress.outdated
     in_flight = progress.in_flight
-    for_candidate = [slot for slot in outdated if not slots.is_stable(slot)]
-    if for_candidate:  # canaries do not wait for a stable task that is down
-        outdated = for_candidate
+    for_new_revision = [slot for slot in outdated if not slots.is_stable(slot)]
+    if for_new_revision:  # canaries do not wait for a stable task that is down
+        outdated = for_new_revision
         in_flight = [slot for slot in in_flight if not slots.is_stable(slot)]
     size = batch_size(config, outdated=len(outdated), in_flight=len(in_flight))
     return in_update_order(slots, outdated)[:size]
@@ -244,9 +244,9 @@ def _replacement_reason(old: Iterable[Task]) -> str:
 
 
 def _is_waking(slots: Slots, old: list[Task]) -> bool:
-    """Returns whether the stable revision of an idle service is starting. It must serve if the candidate fails."""
+    """Returns whether the stable revision of an idle service is starting. It must serve if the new revision fails."""
     if any(task.expected_volumes and not task.node_id for task in old):
-        return False  # a transfer restarts it, perhaps on a node that suits only the candidate
+        return False  # a transfer restarts it, perhaps on a node that suits only the new revision
     stable = slots.service.previous
     is_starting = all(belongs_to(task, stable) and _is_about_to_serve(task) for task in old)
     return shares_slots(slots.service) and bool(stable.spec.idle_after_ms) and is_starting
@@ -314,7 +314,7 @@ def _unmet_constraints(slots: Slots) -> str:
 
 
 def _would_end_service(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> bool:
-    """Returns whether the rollout is about to stop all stable tasks for a candidate that no node can run."""
+    """Returns whether the rollout is about to stop all stable tasks for a new revision that no node can run."""
     service = slots.service
     wanted = constraints_of(service.spec.task)
     stable = constraints_of(service.previous.spec.task)
@@ -333,7 +333,7 @@ def _would_end_service(slots: Slots, config: UpdateConfig, progress: UpdateProgr
 
 
 def _update_size(slots: Slots) -> int:
-    return slots.desired_count if slots.candidate_slots is None else len(slots.candidate_slots)
+    return slots.desired_count if slots.new_revision_slots is None else len(slots.new_revision_slots)
 
 
 def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | None:
@@ -342,7 +342,7 @@ def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | N
     new = (task for task in slots.context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
     started = {*map(slot_of, new), *progress.failed, *filter(slots.is_exhausted, slots.all)}
     is_recorded = service.update_status.canary == CanaryStage.CANARY_STAGE_WAITING
-    if is_recorded or not started.issuperset(slots.candidate_slots or ()):
+    if is_recorded or not started.issuperset(slots.new_revision_slots or ()):
         return None
     message = f"the canary awaits promotion: {next_steps(service.spec.annotations.name)}"
     return SetUpdateState(UpdateState.UPDATE_STATE_UPDATING, message, canary=CanaryStage.CANARY_STAGE_WAITING)
@@ -379,7 +379,7 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     if service.previous.stays_stopped and not service.previous.lost_slots:
-        action = FailureAction.FAILURE_ACTION_ROLLBACK  # the candidate has all slots, and would keep them in a pause
+        action = FailureAction.FAILURE_ACTION_ROLLBACK  # the new revision has all slots, and would keep them in a pause
     # A spec that has run, for example one that is only restarted, is itself the last version that ran.
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None

@@ -6,7 +6,7 @@ A slot is the place of one replica: a number, or the node of a global service. I
 - *outdated* if a rollout has to replace or resize it;
 - *deferred* if it must leave its node, but serves until another task can (`handover`).
 
-A rollout is *held* at its canaries and in a pause. The slots are then divided between the candidate and the stable
+A rollout is *held* at its canaries and in a pause. The slots are then divided between the new revision and the stable
 revision, and a task is outdated only if it differs from the revision of its own slot.
 """
 
@@ -26,8 +26,8 @@ from orch_manager.control_loops.scheduler.filters import Requirements, meets_pla
 from orch_manager.releases.first_batch import FirstBatch
 from orch_manager.releases.revision_choice import (
     Reach,
-    candidate_slots,
     is_held,
+    new_revision_slots,
     revision_for,
     serving_service,
     shares_slots,
@@ -45,7 +45,7 @@ class Slots:
     """The tasks of a service, grouped by slot."""
 
     def __init__(self, context: ServiceContext) -> None:
-        #: The stored service. That of `context` lacks its candidate while that waits.
+        #: The stored service. That of `context` lacks its new revision while that waits.
         self.service = context.service
         if is_waiting(self.service):
             context = replace(context, service=serving_service(self.service))
@@ -67,18 +67,18 @@ class Slots:
             self.all.setdefault(slot, []).append(task)
             if task_states.should_run(task):
                 self.live.setdefault(slot, []).append(task)
-        #: While the rollout is held, the slots that the candidate has. Otherwise None.
-        self.candidate_slots: set[Slot] | None = None
+        #: While the rollout is held, the slots that the new revision has. Otherwise None.
+        self.new_revision_slots: set[Slot] | None = None
         if is_held(context.service):
-            self.candidate_slots = self._choose_candidate_slots()
+            self.new_revision_slots = self._choose_new_revision_slots()
 
-    def _choose_candidate_slots(self) -> set[Slot]:
+    def _choose_new_revision_slots(self) -> set[Slot]:
         usable: Iterable[Slot] | None = self.nodes
         if usable is None:
             usable = {*self.live, *range(1, self.desired_count + 1)}
         in_sample = filterfalse(self.context.resting.__contains__, usable)
         tasks = {slot: self.all.get(slot, ()) for slot in in_sample}
-        return candidate_slots(self.context.service, tasks, self.desired_count)
+        return new_revision_slots(self.context.service, tasks, self.desired_count)
 
     @cached_property
     def _reach(self) -> Reach:
@@ -87,7 +87,7 @@ class Slots:
             and not self.context.resting_done  # a slot that is done has passed
             and not self.first_batch(self.context.tasks).has_passed()
         )
-        return Reach(self.all, self.candidate_slots, is_in_first_batch)
+        return Reach(self.all, self.new_revision_slots, is_in_first_batch)
 
     def revision_for(self, slot: Slot) -> AnyRevision | None:
         """Returns the revision of a slot's next task, or None if it gets none for now."""
@@ -97,15 +97,15 @@ class Slots:
         if isinstance(slot, str) and not is_waiting(self.service):
             node = self.context.nodes.get(slot)
             if node is not None and first_violated(constraints_of(revision.spec.task), node):
-                return self.service  # only the candidate of this global service can use the node
+                return self.service  # only the new revision of this global service can use the node
         return revision
 
     def takeover_time_ms(self, task: Task) -> int:
         """Returns when a running task displaces the outdated one of its slot. 0 means at once."""
-        is_candidate = shares_slots(self.service) and belongs_to(task, self.service)
-        if not is_candidate or task.id in self.deferred:
+        is_of_new_revision = shares_slots(self.service) and belongs_to(task, self.service)
+        if not is_of_new_revision or task.id in self.deferred:
             return 0
-        if self.candidate_slots is None:  # the rollout is under way, so one task that has passed speaks for all
+        if self.new_revision_slots is None:  # the rollout is under way, so one task that has passed speaks for all
             return self._first_takeover_ms
         return self.first_batch([task]).takeover_time_ms()
 
@@ -114,12 +114,12 @@ class Slots:
         return 0 if self.context.resting_done else self.first_batch(self.context.tasks).takeover_time_ms()
 
     def first_batch(self, tasks: Iterable[Task]) -> FirstBatch:
-        """Returns the candidate's serving replicas among some of the tasks."""
+        """Returns the new revision's serving replicas among some of the tasks."""
         return FirstBatch(self.service, tasks, self.context.sharer_tasks, self.context.heartbeats)
 
     def is_stable(self, slot: Slot) -> bool:
         """Returns whether a held rollout leaves a slot to the stable revision."""
-        return self.candidate_slots is not None and self.revision_for(slot) is not self.service
+        return self.new_revision_slots is not None and self.revision_for(slot) is not self.service
 
     def version_of(self, slot: Slot) -> int:
         """Returns the `spec_version` of a slot's next task."""
@@ -139,7 +139,7 @@ class Slots:
 
     def is_outdated(self, task: Task) -> bool:
         """Returns whether a task needs updating to the version of its slot."""
-        if self.candidate_slots is not None and self.is_stable(slot_of(task)):
+        if self.new_revision_slots is not None and self.is_stable(slot_of(task)):
             return task.spec_version != self.context.service.previous.spec_version
         # If its node has refused new limits, only a new task can get them.
         if task.spec_version != self.version or task_states.limits_error(task):

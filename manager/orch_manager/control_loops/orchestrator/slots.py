@@ -215,9 +215,9 @@ def _is_surplus(slots: Slots, slot: Slot) -> bool:
 
 
 def _stand_ins(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterator[Create]:
-    """Replaces an old task that is lost while it serves beside an unproven candidate.
+    """Replaces an old task that is lost while it serves beside an unproven revision.
 
-    The slot still has a live task, so it would otherwise get none. It would then be down if the candidate failed.
+    The slot still has a live task, so it would otherwise get none. It would then be down if the new revision failed.
     """
     if not shares_slots(slots.service) or is_lost(slot, slots.service):
         return
@@ -234,7 +234,7 @@ def _stand_ins(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterator[Cr
 
 
 def _is_paused(slots: Slots) -> bool:
-    return slots.candidate_slots is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
+    return slots.new_revision_slots is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
 
 
 def replacement(slots: Slots, slot: Slot, task: Task, eviction: str) -> tuple[Create | None, str]:
@@ -306,7 +306,10 @@ def _hands_over(slots: Slots, old: Task, new: Task) -> bool:
 
 
 def _gives_way(slots: Slots, task: Task) -> bool:
-    """Returns whether a paused candidate leaves its slot to the old task. It would get requests between its crashes."""
+    """Returns whether a paused new revision leaves its slot to the old task.
+
+    It would get requests between its crashes.
+    """
     service = slots.service
     slot = slot_of(task)
     if not _is_paused(slots) or not belongs_to(task, service):
@@ -412,8 +415,8 @@ def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
     if stays_with_volumes(slots.spec.task):
         # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
         return sorted(occupied, reverse=True)
-    if slots.candidate_slots and not _is_paused(slots):
-        occupied = occupied - slots.candidate_slots
+    if slots.new_revision_slots and not _is_paused(slots):
+        occupied = occupied - slots.new_revision_slots
     node_of: dict[Slot, str] = {}
     for slot, live in slots.live.items():
         for task in live:

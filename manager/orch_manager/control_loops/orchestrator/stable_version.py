@@ -1,7 +1,8 @@
-"""Splits off the tasks of the stable revision that share no slot with its candidate. They are reconciled on their own.
+"""Splits off the tasks of the stable revision that share no slot with its new revision.
 
+They are reconciled on their own.
 Canaries normally take over some slots. If that would leave none for the stable revision, they run in addition to it.
-And a global service keeps the nodes that only the stable revision may use, until the candidate works on another one.
+And a global service keeps the nodes that only the stable revision may use, until the new revision works on another one.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from orch_manager.releases.revision_choice import is_held, is_lost, is_recent, s
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
-from orch_model.services.revisions import without_candidate
+from orch_model.services.revisions import without_new_revision
 from orch_proto.objects_pb2 import Service
 
 
 def changes_nodes(service: Service) -> bool:
-    """Returns whether the candidate of a global service has a new program, and other constraints."""
+    """Returns whether the new revision of a global service has another program, and other constraints."""
     if not (is_global(service) and shares_slots(service)) or service.spec_version == service.previous.spec_version:
         return False  # a constraint alone applies at once: that is how Swarm's users stop a global service
     return constraints_of(service.spec.task) != constraints_of(service.previous.spec.task)
@@ -35,7 +36,7 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
     """Returns those tasks as a service of their own, or None if there are none, and the rest."""
     service = context.service
     if has_additional_canaries(service, replicas):
-        stable = without_candidate(service)
+        stable = without_new_revision(service)
         old = [task for task in context.tasks if task.spec_version == stable.spec_version]
         new = [task for task in context.tasks if task.spec_version != stable.spec_version and is_recent(task, service)]
         return replace(context, service=stable, tasks=old), replace(context, tasks=new)
@@ -48,7 +49,9 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
         }
         old = [task for task in context.tasks if task.node_id in nodes]
         new = [task for task in context.tasks if task.node_id not in nodes]
-        return replace(context, service=without_candidate(service), tasks=old, nodes=nodes), replace(context, tasks=new)
+        return replace(context, service=without_new_revision(service), tasks=old, nodes=nodes), replace(
+            context, tasks=new
+        )
     return None, context
 
 

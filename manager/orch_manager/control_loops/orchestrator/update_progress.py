@@ -20,7 +20,7 @@ from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
-from orch_model.services.releases import has_candidate
+from orch_model.services.releases import has_new_revision
 from orch_model.services.revisions import belongs_to
 from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import is_periodic
@@ -87,8 +87,8 @@ def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
         return 0
     serving = list(filter(task_states.is_serving, slots.context.tasks))
     met = set(map(_needs, serving))
-    # A candidate that runs nowhere must not go on to what may be the last working replica.
-    is_tried = not has_candidate(slots.service) or any(belongs_to(task, slots.service) for task in serving)
+    # A new revision that runs nowhere must not go on to what may be the last working replica.
+    is_tried = not has_new_revision(slots.service) or any(belongs_to(task, slots.service) for task in serving)
 
     def lacks_only_room(task: Task) -> bool:
         return is_unplaced(task) and _needs(task) in met

@@ -23,7 +23,7 @@ from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone
-from orch_model.services.revisions import has_fallback, is_waiting, without_candidate
+from orch_model.services.revisions import has_fallback, is_waiting, without_new_revision
 from orch_model.services.standalone_runs import carry_over
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
@@ -76,9 +76,9 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
             edited = transaction.edit(Service, service.id)
             edited.previous.stays_stopped = False
             transaction.stage(edited)
-        service = without_candidate(service)
+        service = without_new_revision(service)
     elif takes_volumes(action.slot, service):
-        # The candidate may convert the files, so the stable revision of its pod must never return to this slot.
+        # The new revision may convert the files, so the stable revision of its pod must never return to this slot.
         for member in rollout_members(transaction, transaction.edit(Service, service.id)):
             if has_fallback(member) and not is_lost(action.slot, member):
                 edited = copy_of(member)

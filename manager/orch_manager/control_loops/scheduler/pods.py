@@ -17,7 +17,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
-from orch_model.services.revisions import is_waiting, without_candidate
+from orch_model.services.revisions import is_waiting, without_new_revision
 from orch_model.services.standalone_runs import node_pin
 from orch_proto.objects_pb2 import Service, Task
 
@@ -165,7 +165,7 @@ def _stand_in(sharer: Service, members: Mapping[str, Task], now_ms: int) -> Task
     revision = revision_beside(partner, sharer)
     if revision is None:
         return None
-    service = sharer if revision is sharer else without_candidate(sharer)
+    service = sharer if revision is sharer else without_new_revision(sharer)
     return task_states.new_task(service, slot_of(partner), task_id=sharer.id, now_ms=now_ms)
 
 

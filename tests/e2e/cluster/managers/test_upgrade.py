@@ -223,7 +223,7 @@ def versions(playground: Playground, name: str) -> list[int]:
 
 
 def begin_releases(playground: Playground) -> None:
-    """Leaves a canary that awaits promotion, a paused update, and a candidate whose migration has failed."""
+    """Leaves a canary that awaits promotion, a paused update, and a new revision whose migration has failed."""
     for name in UNFINISHED_STACKS:
         release(playground, name, 1)
     assert "awaits promotion" in str(release(playground, "canary", 2))

@@ -39,7 +39,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         FallAsleep(),
         Deploy(migration="fails"),
     ),
-    "stop-first-stops-for-an-unplaceable-candidate": (
+    "stop-first-stops-for-an-unplaceable-revision": (
         Shape(replicas=1, order="stop-first"),
         Deploy(),
         Deploy("unplaceable"),
@@ -236,7 +236,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         LoseNode(0),
         Promote(),
     ),
-    "unplaced-replica-of-a-candidate-blocks-rollback": (
+    "unplaced-replica-of-a-new-revision-blocks-rollback": (
         Shape(replicas=3, one_per_node=True, route=True, pod=True),
         Deploy(),
         Drain(1),
@@ -276,8 +276,8 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(migration="fails"),
         RunJob(),
     ),
-    "idle-service-wakes-as-the-candidate": (Shape(route=True, idle=True), Deploy(), FallAsleep(), Deploy("crashes")),
-    "candidate-lasts-on-a-dead-node": (
+    "idle-service-wakes-as-the-new-revision": (Shape(route=True, idle=True), Deploy(), FallAsleep(), Deploy("crashes")),
+    "new-revision-lasts-on-a-dead-node": (
         Shape(replicas=1, health_check=False),
         Deploy(),
         Deploy("crashes late", hurry=True),
@@ -289,7 +289,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("crashes late", rename=True, hurry=True),
         LoseNode(1),
     ),
-    "unplaceable-candidate-stops-healing": (Shape(replicas=1), Deploy(), Deploy("unplaceable"), LoseNode(0)),
+    "unplaceable-revision-stops-healing": (Shape(replicas=1), Deploy(), Deploy("unplaceable"), LoseNode(0)),
     "new-leader-accepts-failing-requests": (
         Shape(route=True, failure_action="rollback"),
         Deploy(),
@@ -396,7 +396,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="unplaceable"),
         RollBackService(),
     ),
-    "start-after-a-replaced-candidate-had-the-data": (
+    "start-after-a-replaced-revision-had-the-data": (
         Shape(replicas=1, order="stop-first", volume=True, pod=True),
         Deploy(),
         Deploy(hurry=True),

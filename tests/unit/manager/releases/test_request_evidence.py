@@ -1,4 +1,4 @@
-"""Which answers fail a candidate, and which show that it has done well."""
+"""Which answers fail a new revision, and which show that it has done well."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import pytest
 from orch_manager.releases.http_errors import Comparison
 from orch_manager.state.request_counts import AnswerHistory, Answers
 
-#: The requests and errors of the candidate in five seconds, and those of the stable version.
+#: The requests and errors of the new revision in five seconds, and those of the stable version.
 Period = tuple[int, int, int, int]
 BEFORE = [(0, 0, 100, 0)] * 50
 
 
 def comparisons(periods: Iterable[Period]) -> list[Comparison]:
-    candidate, stable, before, found = AnswerHistory(), AnswerHistory(), Answers(), []
+    new, stable, before, found = AnswerHistory(), AnswerHistory(), Answers(), []
     for number, period in enumerate(periods):
         if any(period[:2]):
-            candidate = candidate.with_report(*period[:2], 5 * number)
+            new = new.with_report(*period[:2], 5 * number)
         if any(period[2:]):
             stable = stable.with_report(*period[2:], 5 * number)
-        if not candidate.periods:
+        if not new.periods:
             before = stable.total
-        found.append(Comparison(candidate, stable, Answers(), before, 5 * number))
+        found.append(Comparison(new, stable, Answers(), before, 5 * number))
     return found
 
 
@@ -49,7 +49,7 @@ CASES: dict[str, tuple[list[Period], str]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_what_the_answers_show(case: str) -> None:
-    """Only a clear difference fails a candidate, and only its own good answers promote it."""
+    """Only a clear difference fails a new revision, and only its own good answers promote it."""
     periods, expected = CASES[case]
     found = comparisons(periods)
     assert any(each.failure() for each in found) == (expected == "failed")
@@ -57,7 +57,7 @@ def test_what_the_answers_show(case: str) -> None:
 
 
 @pytest.mark.parametrize("share", [0.02, 0.2, 0.6])
-def test_chance_fails_no_candidate(share: float) -> None:
+def test_chance_fails_no_new_revision(share: float) -> None:
     """Two versions that are equally unreliable are compared again after every report."""
     rng = random.Random(1)
 
