@@ -1,8 +1,13 @@
-"""Compares versions of the protocol."""
+"""Compares the protocol of two versions of orch.
+
+Protobuf encodes numbers and not names, so messages, fields and enum values may be renamed. The comparison starts from
+a list of names that must stay, and follows field numbers from there.
+"""
 
 from __future__ import annotations
 
 import importlib
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +29,8 @@ UPGRADE_CALLS = (
     "Control.Get", "Control.List", "Control.ClusterInfo", "Control.GetUnlockKey", "Control.Backup",
     "Control.Update", "Control.Remove", "Daemon.NodeInfo",
 )  # fmt: skip
+#: Messages that are exchanged or stored as JSON, so that the names of their fields and enum values must stay too.
+READ_AS_JSON = ("DatastoreSpec", "NodeInfoResponse", "HostSummary", "MembershipState", "NodeRole")
 #: Fields of stored messages that 0.2.0 declares only for the release before it. It needs none of their values.
 _RETIRED_FIELDS = {
     "AssignedPolicy": (1, 2, 110),
@@ -43,12 +50,17 @@ _RETIRED = {(_PACKAGE + message, number) for message, numbers in _RETIRED_FIELDS
 class _Declaration(NamedTuple):
     """A field, an enum value or a method."""
 
-    #: The message or enum that it is part of. A method is its own owner.
-    owner: str
+    #: The full name of the message or enum that it is part of. A method is its own parent.
+    parent: str
+    name: str
     number: int
-    text: str
-    #: The messages and enums that it refers to.
+    #: What decides how it is encoded, apart from its number.
+    encoding: str = ""
+    #: The full names of the messages and enums that it refers to.
     types: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.parent}.{self.name} = {self.number} {self.encoding}"
 
 
 def current() -> FileDescriptorSet:
@@ -62,7 +74,7 @@ def current() -> FileDescriptorSet:
 
 def broken_storage(released: FileDescriptorSet, later: FileDescriptorSet) -> list[str]:
     """Returns the parts of stored messages that a later version has removed or changed."""
-    return sorted(each.text for each in _reachable(released, STORED, _RETIRED) - set(_declarations(later)))
+    return _broken(released, later, STORED, _RETIRED)
 
 
 def broken_upgrade(released: FileDescriptorSet, later: FileDescriptorSet) -> list[str]:
@@ -74,22 +86,53 @@ def broken_upgrade(released: FileDescriptorSet, later: FileDescriptorSet) -> lis
         for numbers in message.reserved_range
         for number in range(numbers.start, numbers.end)
     }
-    return sorted(
-        each.text for each in _reachable(released, UPGRADE_CALLS, reserved | _RETIRED) - set(_declarations(later))
-    )
+    return _broken(released, later, UPGRADE_CALLS, reserved | _RETIRED)
 
 
-def _reachable(
-    descriptors: FileDescriptorSet, roots: Iterable[str], dropped: Container[tuple[str, int]] = ()
-) -> set[_Declaration]:
-    declared = {each for each in _declarations(descriptors) if (each.owner, each.number) not in dropped}
-    found: set[_Declaration] = set()
-    owners = {_PACKAGE + root for root in roots}
-    while owners:
-        added = {each for each in declared - found if each.owner in owners}
-        found |= added
-        owners = {name for each in added for name in each.types}
-    return found
+def _broken(
+    released: FileDescriptorSet, later: FileDescriptorSet, roots: Iterable[str], dropped: Container[tuple[str, int]]
+) -> list[str]:
+    """Returns the released declarations below the roots that the later version would not decode in the same way."""
+    old_members, new_members = _by_parent(released), _by_parent(later)
+    released_types = {_PACKAGE + message.name for file in released.file for message in file.message_type}
+    released_types.update(old_members)
+    broken: set[str] = set()
+    # Each pair holds the released and the later name of one message, enum or method.
+    pending = {(_PACKAGE + root, _PACKAGE + root) for root in roots}
+    compared: set[tuple[str, str]] = set()
+    while pending:
+        old_parent, new_parent = pending.pop()
+        compared.add((old_parent, new_parent))
+        for old in old_members[old_parent]:
+            if (old_parent, old.number) in dropped or (new_parent, old.number) in dropped:
+                continue
+            new = _counterpart(old, new_members[new_parent])
+            if new is None or _refers_to_another_type(old, new, released_types):
+                broken.add(str(old))
+            else:
+                pending |= set(zip(old.types, new.types, strict=True)) - compared
+    return sorted(broken)
+
+
+def _counterpart(old: _Declaration, members: list[_Declaration]) -> _Declaration | None:
+    """Returns the later declaration that decodes the values of a released one, or None."""
+    # Looking for the name first finds two fields that have swapped their numbers.
+    matches = [each for each in members if each.name == old.name]
+    if not matches and old.parent.removeprefix(_PACKAGE) not in READ_AS_JSON:
+        matches = [each for each in members if each.number == old.number]
+    return next((each for each in matches if (each.number, each.encoding) == (old.number, old.encoding)), None)
+
+
+def _refers_to_another_type(old: _Declaration, new: _Declaration, released_types: Container[str]) -> bool:
+    """Returns whether a type was replaced by a different one of the release. A renamed type has a new name."""
+    return any(was != now and now in released_types for was, now in zip(old.types, new.types, strict=True))
+
+
+def _by_parent(descriptors: FileDescriptorSet) -> dict[str, list[_Declaration]]:
+    members = defaultdict(list)
+    for each in _declarations(descriptors):
+        members[each.parent].append(each)
+    return members
 
 
 def _declarations(descriptors: FileDescriptorSet) -> Iterator[_Declaration]:
@@ -102,21 +145,19 @@ def _declarations(descriptors: FileDescriptorSet) -> Iterator[_Declaration]:
         for service in file.service:
             for method in service.method:
                 name = f"{scope}.{service.name}.{method.name}"
-                request = "stream " * method.client_streaming + method.input_type
-                response = "stream " * method.server_streaming + method.output_type
-                yield _Declaration(
-                    name, 0, f"{name}({request}) returns ({response})", (method.input_type, method.output_type)
-                )
+                streams = f"client_streaming={method.client_streaming} server_streaming={method.server_streaming}"
+                yield _Declaration(name, method.name, 0, streams, (method.input_type, method.output_type))
 
 
 def _of_message(scope: str, message: DescriptorProto) -> Iterator[_Declaration]:
     name = f"{scope}.{message.name}"
     for field in message.field:
         kind = f"{FieldDescriptorProto.Label.Name(field.label)} {FieldDescriptorProto.Type.Name(field.type)}"
-        # `optional` is a oneof as well.
-        oneof = f" in {message.oneof_decl[field.oneof_index].name}" if field.HasField("oneof_index") else ""
-        text = f"{name}.{field.name} = {field.number}, {kind}{field.type_name}{oneof}"
-        yield _Declaration(name, field.number, text, (field.type_name,))
+        if field.HasField("oneof_index"):
+            oneof = message.oneof_decl[field.oneof_index].name
+            # `optional` is a oneof that is named after its only field.
+            kind += ", optional" if oneof == f"_{field.name}" else f", in {oneof}"
+        yield _Declaration(name, field.name, field.number, kind, (field.type_name,) if field.type_name else ())
     for nested in message.nested_type:
         yield from _of_message(name, nested)
     for enum in message.enum_type:
@@ -125,4 +166,4 @@ def _of_message(scope: str, message: DescriptorProto) -> Iterator[_Declaration]:
 
 def _of_enum(scope: str, enum: EnumDescriptorProto) -> Iterator[_Declaration]:
     name = f"{scope}.{enum.name}"
-    return (_Declaration(name, value.number, f"{name}.{value.name} = {value.number}") for value in enum.value)
+    return (_Declaration(name, value.name, value.number) for value in enum.value)

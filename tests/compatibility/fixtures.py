@@ -13,16 +13,20 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from google.protobuf.json_format import MessageToDict
+from google.protobuf import descriptor_pb2
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessages
 
 import orch
 from orch_consensus.engine import Observer
 from orch_manager import engines
 from orch_manager.state.autolock import parse_key
-from orch_manager.store.schema import StoreObject
+from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.upgrade.checks import check_schema
+from orch_proto.control_pb2 import AuditRecord, ClusterEvent
 from orch_rpc.backups import Backup, read_backup
 from support.cluster.playground_driver import Playground
 
@@ -46,9 +50,35 @@ class Release:
 
     @cached_property
     def expected(self) -> dict[str, Any]:
-        """What the running cluster reported."""
+        """What the running cluster reported, with today's names for the fields and enum values."""
         expected: dict[str, Any] = json.loads(lzma.decompress((self.directory / "expected.json.xz").read_bytes()))
+        if not (self.directory / "protocol.binpb").exists():
+            return expected
+        for objects in (expected["objects"], expected["etcd_objects"]):
+            for kind in KINDS:
+                self._update_names(objects.get(kind.__name__, {}), kind)
+        self._update_names(expected["history"]["events"], ClusterEvent)
+        self._update_names(expected["history"]["audit"], AuditRecord)
         return expected
+
+    @cached_property
+    def protocol(self) -> FileDescriptorSet:
+        """The descriptors of the release's protocol."""
+        return FileDescriptorSet.FromString((self.directory / "protocol.binpb").read_bytes())
+
+    @cached_property
+    def _message_classes(self) -> dict[str, type[Message]]:
+        standard = FileDescriptorProto.FromString(descriptor_pb2.DESCRIPTOR.serialized_pb)
+        return GetMessages([standard, *self.protocol.file])
+
+    def _update_names(self, recorded: dict[str, Any], kind: type[Message]) -> None:
+        """Encodes each recorded message with the release's protocol, and decodes it with today's."""
+        for key, fields in recorded.items():
+            old = ParseDict(fields, self._message_classes[kind.DESCRIPTOR.full_name]())
+            new = kind.FromString(old.SerializeToString())
+            new.DiscardUnknownFields()
+            assert new.ByteSize() == old.ByteSize(), f"{kind.__name__} {key} has a field that is no longer declared"
+            recorded[key] = as_json(new)
 
     def unpack(self, name: str, target: Path) -> Path:
         """Unpacks an archive, such as "node-1", with its modes, and returns the target."""

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
 
-from compatibility.descriptors import STORED, UPGRADE_CALLS, broken_storage, broken_upgrade, current
+from compatibility.descriptors import READ_AS_JSON, STORED, UPGRADE_CALLS, broken_storage, broken_upgrade, current
 from compatibility.fixtures import RELEASES, Release
 
 
@@ -15,27 +15,23 @@ def test_a_release_is_recorded() -> None:
     assert RELEASES
 
 
-def protocol_of(release: Release) -> FileDescriptorSet:
-    return FileDescriptorSet.FromString((release.directory / "protocol.binpb").read_bytes())
-
-
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_stored_messages_are_unchanged(release: Release) -> None:
-    """None of their fields and enum values is removed, renumbered, retyped or renamed."""
-    broken = broken_storage(protocol_of(release), current())
+    """None of their fields and enum values is removed, renumbered or retyped."""
+    broken = broken_storage(release.protocol, current())
     assert not broken, "keep a stored field until after the next feature release, so that the conversion can read it"
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_the_last_release_can_be_upgraded(release: Release) -> None:
     """Its nodes and managers understand this version until it is their turn."""
-    assert not broken_upgrade(protocol_of(release), current())
+    assert not broken_upgrade(release.protocol, current())
 
 
 def test_the_guarded_names_exist() -> None:
     """A misspelt name would guard nothing."""
     descriptors = current()
-    assert all(find(descriptors, name) for name in (*STORED, *UPGRADE_CALLS))
+    assert all(find(descriptors, name) for name in (*STORED, *UPGRADE_CALLS, *READ_AS_JSON))
 
 
 def find(descriptors: FileDescriptorSet, path: str) -> Any:
@@ -60,14 +56,14 @@ def changed(path: str, edit: Callable[[Any], object]) -> list[str]:
 @pytest.mark.parametrize(
     ("path", "attribute", "value"),
     [
-        ("Meta.version_index", "name", "index"),
+        ("DatastoreSpec.prefix", "name", "root"),
         ("Meta.version_index", "number", 99),
         ("Meta.version_index", "type", FieldDescriptorProto.TYPE_INT64),
         ("Meta.version_index", "label", FieldDescriptorProto.LABEL_REPEATED),
         ("Task.status", "type_name", ".orch.v1.NodeStatus"),
         ("Limits.pids", "oneof_index", 1),
         ("Annotations.LabelsEntry.value", "type", FieldDescriptorProto.TYPE_BYTES),
-        ("TaskState.TASK_STATE_READY", "name", "TASK_STATE_PREPARED"),
+        ("NodeRole.NODE_ROLE_WORKER", "name", "NODE_ROLE_AGENT"),
         ("TaskState.TASK_STATE_READY", "number", 385),
         ("Control.Get", "name", "Read"),
         ("Control.Get", "input_type", ".orch.v1.ListRequest"),
@@ -80,6 +76,28 @@ def test_a_change_is_found(path: str, attribute: str, value: object) -> None:
     """The comparison names exactly the declaration that was changed."""
     (broken,) = changed(path, lambda declaration: setattr(declaration, attribute, value))
     assert f"orch.v1.{path}" in broken
+
+
+def test_names_may_change() -> None:
+    """The fields of a renamed message are still compared."""
+    later = current()
+    find(later, "Meta.version_index").name = "index"
+    find(later, "TaskState.TASK_STATE_READY").name = "TASK_STATE_PREPARED"
+    find(later, "Task.status").type_name = ".orch.v1.TaskReport"
+    find(later, "TaskStatus").name = "TaskReport"
+    assert not broken_storage(current(), later)
+
+    find(later, "TaskReport.state").number = 9999
+    (broken,) = broken_storage(current(), later)
+    assert "orch.v1.TaskStatus.state" in broken
+
+
+def test_swapped_numbers_are_found() -> None:
+    """Two fields of one type that swap their numbers are not taken for renamed ones."""
+    later = current()
+    first, second = find(later, "Task.service_id"), find(later, "Task.node_id")
+    first.number, second.number = second.number, first.number
+    assert len(broken_storage(current(), later)) == 2
 
 
 @pytest.mark.parametrize(("path", "members"), [("Meta", "field"), ("TaskState", "value"), ("Raft", "method")])
