@@ -146,14 +146,14 @@ class Volumes:
             name: the volume.
             missing_ok: succeed if it does not exist.
             node: only this node.
-            even_if_kept: with `node`, also delete a diverged or left-behind copy, which may have the newest data.
+            even_if_kept: with `node`, also delete a diverged or orphaned copy, which may have the newest data.
 
         Returns:
             The host names of the unreachable nodes. They may still have a copy.
 
         Raises:
             NotFound: no reachable node has it.
-            FailedPrecondition: it is in use, a copy is diverged or left behind, or a node failed to remove it.
+            FailedPrecondition: it is in use, a copy is diverged or orphaned, or a node failed to remove it.
         """
         what = f"cannot remove the volume {name}"
         if node:
@@ -255,7 +255,7 @@ class Volumes:
             node: the node to move it to.
             source: the node whose copy to move. Required if there are several.
             force: replace data that the volume has on `node`. A stale copy is replaced without it, and a
-                diverged or left-behind one never.
+                diverged or orphaned one never.
             on_progress: receives the progress.
 
         Returns:

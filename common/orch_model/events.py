@@ -18,6 +18,8 @@ StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The action of a volume that has switched to its standby.
 FAILED_OVER: Final = "failed over"
+#: The action of a volume whose copy has become orphaned. Stored events have this older wording.
+COPY_ORPHANED: Final = "left behind"
 
 #: Signal N gives the exit code 128 + N, and Linux has 64 signals.
 SIGNAL_EXIT_CODES: Final = range(129, 193)
@@ -35,7 +37,7 @@ _PHRASES: Final = {
     "idle": "is idle",
     "moving": "is being replaced",
     "diverged": "was marked as diverged",
-    "left behind": "was left behind",
+    COPY_ORPHANED: "was marked as orphaned",
     "backed up": "was backed up",
     "backup failed": "has a failed backup",
     "backups damaged": "has damaged backups",

@@ -3037,7 +3037,7 @@ class ClusterInfoResponse(_message.Message):
     NO_LEADER_ADVICE_FIELD_NUMBER: _builtins.int
     ENGINE_FIELD_NUMBER: _builtins.int
     DATASTORE_FIELD_NUMBER: _builtins.int
-    LEFT_BEHIND_VOLUMES_FIELD_NUMBER: _builtins.int
+    UNUSABLE_COPIES_FIELD_NUMBER: _builtins.int
     FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
@@ -3089,14 +3089,16 @@ class ClusterInfoResponse(_message.Message):
         """Only on etcd, and only for administrators."""
 
     @_builtins.property
-    def left_behind_volumes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.VolumeCopy]:
-        """The first few that the caller may see. They include diverged copies, and the files of forgotten containers."""
+    def unusable_copies(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.VolumeCopy]:
+        """The first few that the caller may see. They are orphaned, diverged or lost copies, and the files of forgotten
+        containers.
+        """
 
     @_builtins.property
     def faulted_networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
     @_builtins.property
     def volumes_without_usable_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes among left_behind_volumes that have no copy which their users could mount."""
+        """The volumes among unusable_copies that have no copy which their users could mount."""
 
     @_builtins.property
     def troubled_backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.BackupRecord]:
@@ -3153,7 +3155,7 @@ class ClusterInfoResponse(_message.Message):
         no_leader_advice: _builtins.str = ...,
         engine: _builtins.str = ...,
         datastore: Global___DatastoreInfo | None = ...,
-        left_behind_volumes: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
+        unusable_copies: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
         faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
@@ -3167,7 +3169,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

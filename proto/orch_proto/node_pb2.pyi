@@ -1011,7 +1011,7 @@ class VolumeRemoveCall(_message.Message):
     is_local: _builtins.bool
     """Set by the server: no manager knows of this removal."""
     names_copy: _builtins.bool
-    """The user has named this node's copy, so it is deleted even if it is diverged or left behind."""
+    """The user has named this node's copy, so it is deleted even if it is diverged or orphaned."""
     team: _builtins.str
     """Set by the manager for a deployer: the volume must be an anonymous one of theirs.
     Safe: the manager sets it.

@@ -94,7 +94,7 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     """It was created without a choice of node, and no task has mounted it."""
     VOLUME_COPY_STATE_STALE: _VolumeCopyState.ValueType  # 3
     """Another copy has received all its data. No task mounts it."""
-    VOLUME_COPY_STATE_LEFT_BEHIND: _VolumeCopyState.ValueType  # 4
+    VOLUME_COPY_STATE_ORPHANED: _VolumeCopyState.ValueType  # 4
     """A forced drain has let its users start elsewhere without it."""
     VOLUME_COPY_STATE_DIVERGED: _VolumeCopyState.ValueType  # 5
     """It was replaced while it may have had newer writes. No task mounts it."""
@@ -110,7 +110,7 @@ VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
 """It was created without a choice of node, and no task has mounted it."""
 VOLUME_COPY_STATE_STALE: VolumeCopyState.ValueType  # 3
 """Another copy has received all its data. No task mounts it."""
-VOLUME_COPY_STATE_LEFT_BEHIND: VolumeCopyState.ValueType  # 4
+VOLUME_COPY_STATE_ORPHANED: VolumeCopyState.ValueType  # 4
 """A forced drain has let its users start elsewhere without it."""
 VOLUME_COPY_STATE_DIVERGED: VolumeCopyState.ValueType  # 5
 """It was replaced while it may have had newer writes. No task mounts it."""

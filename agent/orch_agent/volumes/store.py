@@ -35,7 +35,7 @@ _DATA = "_data"
 _METADATA_FILE = "volume.json"
 #: Holds the number that `mark_stale` has noted. Nodes of earlier versions have written files with this name.
 _STALE = "superseded"
-#: Exists while the copy is diverged or left behind, and from a join until the leader has seen it.
+#: Exists while the copy is diverged or orphaned, and from a join until the leader has seen it.
 _KEPT = "kept"
 #: Has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"

@@ -31,7 +31,7 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     if paused_since_ms:
         advice = "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them."
         command = "orch backup resume"
-        if any(copy.state == VOLUME_COPY_STATE_LOST for copy in snapshot.info.left_behind_volumes):
+        if any(copy.state == VOLUME_COPY_STATE_LOST for copy in snapshot.info.unusable_copies):
             advice = f"Some volumes are still lost. Restore them first, or give them up. {advice}"
             command = "orch volume ls"
         yield ClusterProblem(

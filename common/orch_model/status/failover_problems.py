@@ -71,7 +71,7 @@ def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 def _advice_after_failover(snapshot: Snapshot, volume: str) -> str:
     ending = "This notice ends by itself."
-    copies = (copy for copy in snapshot.info.left_behind_volumes if copy.volume == volume)
+    copies = (copy for copy in snapshot.info.unusable_copies if copy.volume == volume)
     nodes = sorted(snapshot.node_name(copy.node_id) for copy in copies if copy.state == VOLUME_COPY_STATE_DIVERGED)
     return f"Those writes may be in the diverged copy on {' or '.join(nodes)}. {ending}" if nodes else ending
 

@@ -421,11 +421,11 @@ def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> Clu
 
 
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    if not snapshot.info.left_behind_volumes:
+    if not snapshot.info.unusable_copies:
         return
     services = snapshot.services.values()
     stack_by_service = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
-    for copy in snapshot.info.left_behind_volumes:
+    for copy in snapshot.info.unusable_copies:
         user = snapshot.volume_user(copy.volume)
         stack = snapshot.stack_name(user) if user else None
         if copy.replicas:
@@ -435,7 +435,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             continue
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"
-        summary = f"was left behind on {node}"
+        summary = f"has an orphaned copy on {node}"
         if copy.state == VOLUME_COPY_STATE_DIVERGED:
             summary = f"has a diverged copy on {node}"
             cause = (
@@ -450,7 +450,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         if is_from_before_restore(copy.volume):
             summary = f"is kept on {node}"
             cause = "it has the data that a restore or a failover has replaced"
-        # After a restore of the managers, the copy that is left behind may have the latest data.
+        # After a restore of the managers, the orphaned copy may have the latest data.
         elif copy.volume in snapshot.info.volumes_without_usable_copy:
             advice = (
                 "The volume has no current copy. When the node is up, save this one. "

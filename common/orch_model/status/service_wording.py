@@ -199,7 +199,7 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
         advice = f"It starts when you {loss_advice(quote(volumes[0]), has_standby=has_standby)}."
         repair = Repair(RepairKind.FAIL_OVER_VOLUME if has_standby else RepairKind.RESTORE_VOLUME, volumes[0])
         finding = Finding("volume", "is waiting for its data", cause, advice, repair=repair)
-        lost = (copy for copy in snapshot.info.left_behind_volumes if copy.node_id in refusals[0].node_ids)
+        lost = (copy for copy in snapshot.info.unusable_copies if copy.node_id in refusals[0].node_ids)
         caused_by = next((f"volume/{copy.id}" for copy in lost if copy.volume == volumes[0]), "")
     elif volumes:
         finding = _waiting_for_data(snapshot, task, volumes[0], cause)

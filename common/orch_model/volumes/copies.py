@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LEFT_BEHIND, VolumeCopyState
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_ORPHANED, VolumeCopyState
 
 _BEFORE_RESTORE: Final = re.compile(r"-before-restore-\d{8}-\d{6}\Z")
 #: Leaves room in a volume's name for that suffix, and for a team's name.
@@ -35,7 +35,7 @@ def restored_name(volume: str) -> str:
 
 def must_keep(state: VolumeCopyState.ValueType) -> bool:
     """Returns whether only `orch volume rm --node` may delete a copy: it is out of use, but may have newer data."""
-    return state in (VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LEFT_BEHIND)
+    return state in (VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_ORPHANED)
 
 
 def export_command(volume: str, node: str) -> str:
@@ -45,7 +45,7 @@ def export_command(volume: str, node: str) -> str:
 
 def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tuple[str, str]:
     """Returns why a copy that must be kept is not deleted, and what to do."""
-    history = "has diverged" if state == VOLUME_COPY_STATE_DIVERGED else "was left behind"
+    history = "has diverged" if state == VOLUME_COPY_STATE_DIVERGED else "is orphaned"
     return (
         f"the copy of {volume} on {node} {history}, and may have data that no other has",
         f"save it: {export_command(volume, node)}; then remove it: orch volume rm --node {node} {volume}",

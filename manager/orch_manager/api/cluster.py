@@ -51,7 +51,7 @@ _log = loggers.get("control")
 _PART_BYTES: Final = 1024 * 1024
 #: How many faulted objects the cluster's status names.
 _FAULT_WARNINGS: Final = 10
-_LEFT_BEHIND_VOLUMES: Final = 100
+_LISTED_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
 _TROUBLED_BACKUPS: Final = 100
 
@@ -238,22 +238,22 @@ class ClusterApi:
             f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]
         )
         response.faulted_networks.extend([item for item in faulted if isinstance(item, Network)][:_FAULT_WARNINGS])
-        response.left_behind_volumes.extend(self._left_behind()[:_LEFT_BEHIND_VOLUMES])
-        for copy in response.left_behind_volumes:
+        response.unusable_copies.extend(self._unusable_copies()[:_LISTED_VOLUMES])
+        for copy in response.unusable_copies:
             copy.state = known_state(copy)
-        volumes = sorted({copy.volume for copy in response.left_behind_volumes})
+        volumes = sorted({copy.volume for copy in response.unusable_copies})
         response.volumes_without_usable_copy.extend(name for name in volumes if not has_current_copy(self._store, name))
         response.troubled_backups.extend(troubled_records(self._store, self._clock.unix_ms())[:_TROUBLED_BACKUPS])
         on_btrfs = btrfs_copies(self._store)
         troubled = troubled_volumes(self._store, on_btrfs, self._clock.unix_ms())
         visible = (each for each in troubled if is_name_visible(self._store, Volume, each.copy.volume))
-        response.troubled_volumes.extend(islice(visible, _LEFT_BEHIND_VOLUMES))
+        response.troubled_volumes.extend(islice(visible, _LISTED_VOLUMES))
         leased = (copy.volume for copy in on_btrfs if copy.is_leased and copy.state == CURRENT)
         response.leased_volumes.extend(
-            islice((name for name in leased if is_name_visible(self._store, Volume, name)), _LEFT_BEHIND_VOLUMES)
+            islice((name for name in leased if is_name_visible(self._store, Volume, name)), _LISTED_VOLUMES)
         )
         troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
-        response.failover_troubles.extend(islice(troubles, _LEFT_BEHIND_VOLUMES))
+        response.failover_troubles.extend(islice(troubles, _LISTED_VOLUMES))
         if team := current_call().caller.team:
             response.blocked_hosts.extend(sorted(set(self._blocked_hosts(team))))
         for node in nodes:
@@ -281,7 +281,7 @@ class ClusterApi:
         nodes = {node.id: node for node in found if node}
         return Snapshot(self._clock.unix_ms(), nodes=nodes, services={service.id: service}, tasks=tasks)
 
-    def _left_behind(self) -> list[VolumeCopy]:
+    def _unusable_copies(self) -> list[VolumeCopy]:
         copies = (
             copy
             for copy in self._store.all(VolumeCopy)

@@ -12,8 +12,8 @@ from orch_manager.state.protection import has_standby, is_volume_protected
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import (
     CURRENT,
-    LEFT_BEHIND,
     LOST,
+    ORPHANED,
     copies_of,
     copy_on,
     kept_copies,
@@ -72,7 +72,7 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
             left -= names
     for copy in transaction.find(VolumeCopy, node_id=node.id):
         if copy.state == CURRENT and copy.volume in left:
-            _set_state(transaction, copy, LEFT_BEHIND)
+            _set_state(transaction, copy, ORPHANED)
     warnings = _warnings(node, _among(dependents, left))
     kept = {volume for names in dependents.values() for volume in names} - left
     for name, volumes in sorted(_among(displaced, kept).items()):
@@ -104,7 +104,7 @@ def _stop_commands(reader: StoreReader, services: Iterable[Service]) -> str:
 
 def _restore_copies(transaction: Transaction, node: Node) -> None:
     for copy in transaction.find(VolumeCopy, node_id=node.id):
-        if copy.state != LEFT_BEHIND:
+        if copy.state != ORPHANED:
             continue
         is_replaced = not copy.replicas and any(other.state == CURRENT for other in copies_of(transaction, copy.volume))
         if not is_replaced:

@@ -16,7 +16,7 @@ from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
 from orch_model.backups.times import backup_time
-from orch_model.events import FAILED_OVER, event_labels, failure_text
+from orch_model.events import COPY_ORPHANED, FAILED_OVER, event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.request_limits.kinds import as_duration
@@ -240,7 +240,7 @@ class EventDeriver:
         if new.state == LOST != old.state:
             yield _Fact(FAILURE, "lost", f"its node {new.node_name} was removed")
         if must_keep(new.state) and new.state != old.state:
-            action = "diverged" if new.state == DIVERGED else "left behind"
+            action = "diverged" if new.state == DIVERGED else COPY_ORPHANED
             yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")
         yield from self._standby_facts(old.standby, new.standby)
 

@@ -36,12 +36,12 @@ from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
 CURRENT: Final = VolumeCopyState.VOLUME_COPY_STATE_CURRENT
 UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
 STALE: Final = VolumeCopyState.VOLUME_COPY_STATE_STALE
-LEFT_BEHIND: Final = VolumeCopyState.VOLUME_COPY_STATE_LEFT_BEHIND
+ORPHANED: Final = VolumeCopyState.VOLUME_COPY_STATE_ORPHANED
 DIVERGED: Final = VolumeCopyState.VOLUME_COPY_STATE_DIVERGED
 LOST: Final = VolumeCopyState.VOLUME_COPY_STATE_LOST
 REPLACED: Final = (STALE, DIVERGED)
 #: No task mounts a copy in these states.
-OUT_OF_USE: Final = (*REPLACED, LEFT_BEHIND)
+OUT_OF_USE: Final = (*REPLACED, ORPHANED)
 #: A name with one of these placeholders asks for a separate volume per task or per node.
 _PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
 
@@ -118,7 +118,7 @@ def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> Volum
         return DIVERGED  # it was replaced, and nothing shows that its data went along
     is_mounted = bool(found.used_by) and not found.is_kept
     has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not is_mounted
-    return LEFT_BEHIND if has_unknown_data and _successors(reader, found.name) else copy.state
+    return ORPHANED if has_unknown_data and _successors(reader, found.name) else copy.state
 
 
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
@@ -195,7 +195,7 @@ def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
 
 
 def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
-    """Returns whether a copy that a task mounts on its node is held, replaced or left behind."""
+    """Returns whether a copy that a task mounts on its node is held, replaced or orphaned."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
     return any(copy is not None and (copy.state in OUT_OF_USE or copy.HasField("hold")) for copy in copies)
 
@@ -272,7 +272,7 @@ def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: 
 
 
 def _remove_replica(copy: VolumeCopy, task: Task) -> None:
-    if copy.state == LEFT_BEHIND:
+    if copy.state == ORPHANED:
         copy.ClearField("replicas")  # it is now out of date for every service that shared it
     for entry in list(copy.replicas):
         if entry.service_name == task.service_name and task.slot in entry.slots:
@@ -320,7 +320,7 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
         # An import or a move has replaced it, and its host was removed before it could learn that.
         copy.state = DIVERGED
     elif not found.is_empty:
-        copy.state = LEFT_BEHIND if successors else CURRENT
+        copy.state = ORPHANED if successors else CURRENT
         copy.is_shared = True
     _save(transaction, copy)
 

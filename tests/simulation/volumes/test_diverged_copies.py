@@ -12,7 +12,7 @@ import pytest
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.relay.transfer_streams import TransferStreams
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, STALE, forget
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, ORPHANED, STALE, forget
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer
@@ -101,7 +101,7 @@ async def test_the_copy_of_a_returned_node_is_kept_and_reported(cluster: Simulat
     await diverge(cluster)
     await assert_kept(cluster)
     info = await cluster.manager.control.cluster.leader_view()
-    assert [(copy.id, copy.state) for copy in info.left_behind_volumes] == [("node2/data", DIVERGED)]
+    assert [(copy.id, copy.state) for copy in info.unusable_copies] == [("node2/data", DIVERGED)]
     assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node1") == ["node0"]
     await assert_removable(cluster)
 
@@ -129,18 +129,18 @@ async def test_nothing_uses_a_diverged_copy_while_another_is_current(cluster: Si
 
 
 @simulated
-async def test_a_copy_that_was_left_behind_is_kept(cluster: SimulatedCluster) -> None:
+async def test_an_orphaned_copy_is_kept(cluster: SimulatedCluster) -> None:
     """Its node learns that too, because a worker removes volumes without a manager."""
     disk = cluster.agents[2].volumes.volumes.add(name="data")
     await set_node2(cluster, "DRAIN", force=True)
     await set_node2(cluster, "ACTIVE")
     await assert_kept(cluster)
-    assert (state(cluster), disk.is_kept) == (LEFT_BEHIND, True)
+    assert (state(cluster), disk.is_kept) == (ORPHANED, True)
     await assert_removable(cluster)
 
 
 @simulated
-async def test_no_task_takes_over_a_copy_that_was_left_behind(cluster: SimulatedCluster) -> None:
+async def test_no_task_takes_over_an_orphaned_copy(cluster: SimulatedCluster) -> None:
     """A backup agent on every node would otherwise end the warning and the protection. The user can release it."""
     await set_node2(cluster, "DRAIN", force=True)
     await set_node2(cluster, "ACTIVE")
@@ -148,7 +148,7 @@ async def test_no_task_takes_over_a_copy_that_was_left_behind(cluster: Simulated
     anywhere.task.placement.ignore_volume_location = True
     await cluster.apply(stack(database(), global_user(), anywhere))
     await asyncio.sleep(10)
-    assert (state(cluster), cluster.agents[2].running()) == (LEFT_BEHIND, [])
+    assert (state(cluster), cluster.agents[2].running()) == (ORPHANED, [])
     (waiting,) = (task for task in tasks(cluster, "agent") if task.node_id == "node2")
     assert "orch volume create --node node2 data" in str(waiting.status)
     await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
@@ -188,7 +188,7 @@ def test_a_host_joins_again_while_only_a_global_user_runs(*, is_imported: bool) 
             await transfer(cluster, IMPORT, "node0", name="own")
         cluster.agents[1].volumes.volumes.add(name="own", is_kept=True)
         await restart_leader(cluster)
-        assert state(cluster, "node1", "own") == (DIVERGED if is_imported else LEFT_BEHIND)
+        assert state(cluster, "node1", "own") == (DIVERGED if is_imported else ORPHANED)
 
     simulated(scenario)()
 
@@ -206,12 +206,12 @@ def test_two_hosts_join_again_before_a_task_starts(*, is_global: bool) -> None:
             agent.volumes.volumes.add(name="own", is_kept=True)
         await restart_leader(cluster)
         states = {state(cluster, node, "own") for node in ("node0", "node1")}
-        assert states == ({CURRENT} if is_global else {CURRENT, LEFT_BEHIND})
+        assert states == ({CURRENT} if is_global else {CURRENT, ORPHANED})
 
     simulated(scenario)()
 
 
-@pytest.mark.parametrize(("note", "expected"), [(1, DIVERGED), (0, LEFT_BEHIND)])
+@pytest.mark.parametrize(("note", "expected"), [(1, DIVERGED), (0, ORPHANED)])
 def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
     """That holds before the leader has recorded it, and whether or not the node knows that it was replaced."""
 
@@ -296,18 +296,18 @@ async def test_a_restored_manager_reports_both_copies(cluster: SimulatedCluster)
     cluster.agents[1].volumes.volumes.add(name="data")
     await restart_leader(cluster)
     info = await cluster.manager.control.cluster.leader_view()
-    assert {copy.node_id: copy.state for copy in info.left_behind_volumes} == {"node1": LEFT_BEHIND, "node2": DIVERGED}
+    assert {copy.node_id: copy.state for copy in info.unusable_copies} == {"node1": ORPHANED, "node2": DIVERGED}
     assert list(info.volumes_without_usable_copy) == ["data"]
     await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
     await asyncio.sleep(5)
     info = await cluster.manager.control.cluster.leader_view()
-    assert [copy.node_id for copy in info.left_behind_volumes] == ["node1"]
+    assert [copy.node_id for copy in info.unusable_copies] == ["node1"]
     assert (disk.stale_below, disk.is_kept, list(info.volumes_without_usable_copy)) == (0, False, [])
 
 
 @pytest.mark.parametrize("is_imported", [True, False])
 def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_imported: bool) -> None:
-    """Without an import, it is left behind. A volume that no other node has is simply used."""
+    """Without an import, it is orphaned. A volume that no other node has is simply used."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         if is_imported:
@@ -317,7 +317,7 @@ def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_i
         await restart_leader(cluster)
         await cluster.apply(stack(database(), global_user()))
         await asyncio.sleep(10)
-        assert state(cluster, "node1") == (DIVERGED if is_imported else LEFT_BEHIND)
+        assert state(cluster, "node1") == (DIVERGED if is_imported else ORPHANED)
         assert not cluster.agents[1].running()
         assert (state(cluster, "node1", "sole"), sole.is_kept) == (CURRENT, False)
 

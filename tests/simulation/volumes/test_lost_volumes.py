@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_manager.api.volume_transfers.planning import suitable_targets
-from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, LOST, record_created, record_found, record_restored
+from orch_manager.state.volume_copies import CURRENT, LOST, ORPHANED, record_created, record_found, record_restored
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Volume
@@ -64,7 +64,7 @@ async def test_only_a_complete_restore_ends_the_loss(cluster: SimulatedCluster) 
     await cluster.store.update(lambda tx: record_restored(tx, "data", "node1"), reason="test")
     await asyncio.sleep(5)
     assert places(cluster) == ["node1"]
-    assert copies(cluster) == {"node0": (LEFT_BEHIND, []), "node1": (CURRENT, ["shop_db.1"])}
+    assert copies(cluster) == {"node0": (ORPHANED, []), "node1": (CURRENT, ["shop_db.1"])}
 
 
 @simulated
@@ -148,7 +148,7 @@ async def test_a_forced_drain_spares_the_data_of_a_stopped_service(cluster: Simu
     await deploy(cluster, database(), database("cache", volume="cache", on="node2"))
     await client(cluster).stacks.stop("shop", "db")
     await set_node2(cluster, "DRAIN", force=True)
-    assert (copies(cluster)["node2"][0], copies(cluster, "cache")["node2"][0]) == (CURRENT, LEFT_BEHIND)
+    assert (copies(cluster)["node2"][0], copies(cluster, "cache")["node2"][0]) == (CURRENT, ORPHANED)
     await set_node2(cluster, "ACTIVE")
 
 

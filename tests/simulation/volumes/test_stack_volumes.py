@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from orch import Notice
-from orch_manager.state.volume_copies import LEFT_BEHIND
+from orch_manager.state.volume_copies import ORPHANED
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.objects_pb2 import VolumeCopy
@@ -101,7 +101,7 @@ async def test_a_shared_name_keeps_the_data_of_a_removed_stack(cluster: Simulate
 async def test_copies_with_other_data_and_backups_stay(cluster: SimulatedCluster) -> None:
     """Nor can a node have another node's copy deleted, by claiming that it is the stack's."""
     await deploy(cluster, "app", "app_a", "app_b")
-    left = VolumeCopy(id="node0/app_a", node_id="node0", volume="app_a", state=LEFT_BEHIND)
+    left = VolumeCopy(id="node0/app_a", node_id="node0", volume="app_a", state=ORPHANED)
     backups = BackupRecord(id="volumes/app_b", last={"time_unix_ms": 5})
     await cluster.store.update(lambda transaction: transaction.create(left), reason="test")
     await cluster.store.update(lambda transaction: transaction.create(backups), reason="test")

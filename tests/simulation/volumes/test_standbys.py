@@ -13,7 +13,7 @@ from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.standbys.cleaner import SnapshotCleaner
 from orch_manager.standbys.groups import group_of, record_standby
 from orch_manager.standbys.snapshots import Origin, new_snapshot_id
-from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, new_copy, pass_on, record_restored
+from orch_manager.state.volume_copies import CURRENT, ORPHANED, new_copy, pass_on, record_restored
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, SnapshotCall
@@ -303,7 +303,7 @@ def test_only_a_confirmed_copy_attracts_the_standby(chosen: str, *, is_unconfirm
 
     async def scenario(pools: Pools) -> None:
         copy = new_copy("data", "node1")
-        copy.state, copy.is_unconfirmed = LEFT_BEHIND, is_unconfirmed
+        copy.state, copy.is_unconfirmed = ORPHANED, is_unconfirmed
         await pools.cluster.store.update(lambda transaction: transaction.create(copy), reason="test")
         with patch.object(SnapshotCleaner, "holders", return_value={"node1"}):
             await pools.deploy(wait_s=5)

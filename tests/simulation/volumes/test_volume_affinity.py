@@ -9,7 +9,7 @@ import pytest
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     CURRENT,
-    LEFT_BEHIND,
+    ORPHANED,
     STALE,
     hold,
     record_restored,
@@ -37,7 +37,7 @@ async def test_a_drain_needs_force(cluster: SimulatedCluster) -> None:
     assert "leaves its data behind" in (await set_node2(cluster, "DRAIN", force=True))[0]
     await set_node2(cluster, "ACTIVE")
     assert places(cluster) == ["node0"]
-    assert copies(cluster) == {"node0": (CURRENT, ["shop_db.1"]), "node2": (LEFT_BEHIND, [])}
+    assert copies(cluster) == {"node0": (CURRENT, ["shop_db.1"]), "node2": (ORPHANED, [])}
 
 
 @simulated

@@ -13,8 +13,8 @@ from orch_manager.state.queries import kind_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
-    LEFT_BEHIND,
     LOST,
+    ORPHANED,
     UNUSED,
     record_created,
     record_restored,
@@ -174,7 +174,7 @@ async def test_new_volumes_go_where_their_later_users_can_follow(cluster: Simula
 
 
 @simulated
-async def test_a_copy_that_was_left_behind_is_not_used_silently(cluster: SimulatedCluster) -> None:
+async def test_an_orphaned_copy_is_not_used_silently(cluster: SimulatedCluster) -> None:
     """After a forced drain, new replicas and jobs avoid the old copy until the user asks for it."""
     await set_node2(cluster, "DRAIN", force=True)
     await set_node2(cluster, "ACTIVE")
@@ -217,7 +217,7 @@ async def test_the_record_follows_the_disks(cluster: SimulatedCluster) -> None:
     disk.volumes.add(name="empty", is_empty=True)
     await reattach(cluster)
     states = {copy.volume: copy.state for copy in cluster.store.find(VolumeCopy, node_id="node1")}
-    assert states == {"lost": CURRENT, "data": LEFT_BEHIND, "found": CURRENT}
+    assert states == {"lost": CURRENT, "data": ORPHANED, "found": CURRENT}
 
 
 @simulated
@@ -227,7 +227,7 @@ async def test_the_files_of_a_forgotten_container_are_reported(cluster: Simulate
     cluster.agents[1].volumes.volumes.add(name="orphan-db-1")
     await asyncio.sleep(70)
     info = await cluster.manager.control.cluster.leader_view()
-    assert [(copy.volume, copy.node_id) for copy in info.left_behind_volumes] == [("orphan-db-1", "node1")]
+    assert [(copy.volume, copy.node_id) for copy in info.unusable_copies] == [("orphan-db-1", "node1")]
 
 
 @simulated

@@ -18,7 +18,7 @@ const LOOKS = {
   lost: "fail",
   unreachable: "fail",
   diverged: "wait",
-  "left-behind": "wait",
+  orphaned: "wait",
 };
 const keyOf = (copy) => `${copy.name} ${copy.node}`;
 /** Volumes that tie no task to a node, such as anonymous ones, come last. */
@@ -36,7 +36,7 @@ function adviceFor({ name, node, state, damage, type, backup, standby }) {
   const advice = {
     stale: ["Its data has moved to another node. To free its space:", remove],
     diverged: ["It was replaced, but may have newer data. To save that:", save],
-    "left-behind": ["Its users went on without it. To save its data:", save],
+    orphaned: ["Its users went on without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", restore],
     lost: ["Its node was removed, and its users wait. To restore a backup:", restore],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],

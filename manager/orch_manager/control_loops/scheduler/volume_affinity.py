@@ -31,8 +31,8 @@ from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
-    LEFT_BEHIND,
     LOST,
+    ORPHANED,
     STALE,
     UNUSED,
     is_replica,
@@ -204,9 +204,9 @@ class Affinities:
             elif copy.state == DIVERGED:
                 save = f"save it: {export_command(copy.volume, node)}"
                 found[copy.node_id] = f"diverged copy of volume {copy.volume} ({save}; {remove})"
-            elif copy.state == LEFT_BEHIND:
+            elif copy.state == ORPHANED:
                 use = f"use it: orch volume create --node {node} {copy.volume}"
-                found[copy.node_id] = f"left-behind copy of volume {copy.volume} ({use}; {remove})"
+                found[copy.node_id] = f"orphaned copy of volume {copy.volume} ({use}; {remove})"
         return found | self.held
 
     @cached_property

@@ -147,12 +147,12 @@ def test_a_volume_on_a_dead_node(healthy_cluster: Playground) -> None:
         assert result.stdout.index("node node-5 has been down") < result.stdout.index("└ service shop_web")
         assert "its volume shop_data is on node-5, which is down" in result.stdout
         assert "is on node-5" in follow(healthy_cluster, found)
-        assert "left behind" not in healthy_cluster.orch("status", ok=False).stdout
+        assert "orphaned copy" not in healthy_cluster.orch("status", ok=False).stdout
         restore, from_file, drain = found["advice"].split("`")[1::2]
         assert restore == "orch volume restore shop_data"
         assert from_file.startswith("orch volume import --force --replaces node-5 ")
         healthy_cluster.orch(*shlex.split(drain)[1:], ok=False)
-        assert "volume shop_data was left behind on node-5" in healthy_cluster.orch("status", ok=False).stdout
+        assert "volume shop_data has an orphaned copy on node-5" in healthy_cluster.orch("status", ok=False).stdout
         healthy_cluster.start(5)
         healthy_cluster.recover()
         healthy_cluster.orch("node", "activate", "node-5")

@@ -192,7 +192,7 @@ def test_the_remaining_rules() -> None:
     snapshot.info.datastore.findings.add(subject="space", what="full")
     snapshot.info.datastore.findings.add(subject="latency", what="slow", note=True)
     snapshot.info.datastore.full = True
-    snapshot.info.left_behind_volumes.add(id="n1/data", volume="data", node_id="n1")
+    snapshot.info.unusable_copies.add(id="n1/data", volume="data", node_id="n1")
     task = snapshot.tasks["t1"]
     task.status.state, task.status.unschedulable = types.TASK_STATE_PENDING, True
     task.refusals.add(filter="quota", reason="used up")
@@ -212,7 +212,7 @@ def test_a_task_that_a_copy_keeps_off_its_node_gets_advice_on_the_copy() -> None
     snapshot = healthy()
     task = snapshot.tasks["t1"]
     task.status.state, task.status.unschedulable = types.TASK_STATE_PENDING, True
-    task.refusals.add(filter="volume", reason="left-behind copy of volume data")
+    task.refusals.add(filter="volume", reason="orphaned copy of volume data")
     assert only(snapshot).key == "service/web/volume"
 
 
@@ -323,9 +323,9 @@ def test_a_chain_of_dependencies_follows_from_its_first_link() -> None:
 
 
 def test_a_volume_without_a_usable_copy_is_not_only_offered_for_removal() -> None:
-    """After a restore of the managers, the copy that is left behind has the latest data."""
+    """After a restore of the managers, the orphaned copy has the latest data."""
     snapshot = healthy()
-    snapshot.info.left_behind_volumes.add(id="n1/data", volume="data", node_id="n1")
+    snapshot.info.unusable_copies.add(id="n1/data", volume="data", node_id="n1")
     assert "volume create" not in find_problems(snapshot)[0].advice
     snapshot.info.volumes_without_usable_copy.append("data")
     assert "orch volume create --node node-1 data" in find_problems(snapshot)[0].advice
@@ -345,7 +345,7 @@ def test_a_kept_copy_belongs_to_the_stack_that_mounts_it_with_a_placeholder(sour
     (service,) = snapshot.services.values()
     service.spec.annotations.labels[NAMESPACE_LABEL] = "shop"
     service.spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source=source)
-    snapshot.info.left_behind_volumes.add(id="n1/data", volume=volume, state=types.VOLUME_COPY_STATE_DIVERGED)
+    snapshot.info.unusable_copies.add(id="n1/data", volume=volume, state=types.VOLUME_COPY_STATE_DIVERGED)
     assert only(snapshot).stack == "shop"
 
 
@@ -386,7 +386,7 @@ def test_paused_backups_are_not_resumed_while_volumes_are_lost() -> None:
     snapshot = healthy()
     snapshot.info.cluster.backups_paused_since_unix_ms = NOW
     assert only(snapshot).command == "orch backup resume"
-    snapshot.info.left_behind_volumes.add(id="n9/data", volume="data", state=types.VOLUME_COPY_STATE_LOST)
+    snapshot.info.unusable_copies.add(id="n9/data", volume="data", state=types.VOLUME_COPY_STATE_LOST)
     (paused,) = (each for each in find_problems(snapshot) if each.name == "backups")
     assert "Restore them first" in paused.advice
     assert paused.command == "orch volume ls"
@@ -417,7 +417,7 @@ def test_the_notice_of_a_failover_names_only_a_copy_that_exists() -> None:
     event = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW)
     snapshot = replace(healthy(), events=[event])
     assert only(snapshot).advice == "This notice ends by itself."
-    snapshot.info.left_behind_volumes.add(volume="data", node_id="n2", state=types.VOLUME_COPY_STATE_DIVERGED)
+    snapshot.info.unusable_copies.add(volume="data", node_id="n2", state=types.VOLUME_COPY_STATE_DIVERGED)
     (notice,) = (each for each in find_problems(snapshot) if "failed over" in each.summary)
     assert "in the diverged copy on node-2." in notice.advice
 
@@ -482,7 +482,7 @@ def test_ignored_devices_are_reported_only_while_their_node_is_up() -> None:
 def test_a_diverged_copy_is_told_apart_from_an_orphaned_one() -> None:
     """A diverged copy may have writes that the current copy lacks."""
     snapshot = healthy()
-    kept = snapshot.info.left_behind_volumes.add(volume="data", state=types.VOLUME_COPY_STATE_LEFT_BEHIND)
+    kept = snapshot.info.unusable_copies.add(volume="data", state=types.VOLUME_COPY_STATE_ORPHANED)
     assert "diverged" not in only(snapshot).summary
     kept.state = types.VOLUME_COPY_STATE_DIVERGED
     assert "diverged" in only(snapshot).summary

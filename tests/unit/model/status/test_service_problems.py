@@ -157,7 +157,7 @@ def test_a_task_without_its_data_is_offered_a_failover_only_with_a_standby(name:
     snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
     copy = {"id": "n2/data", "volume": "data", "node_id": "n2"}
     if name == "lost":
-        snapshot.info.left_behind_volumes.add(**copy, state=types.VOLUME_COPY_STATE_LOST)
+        snapshot.info.unusable_copies.add(**copy, state=types.VOLUME_COPY_STATE_LOST)
     problem = by_key(snapshot)["service/web/volume"]
     assert (problem.caused_by, problem.repair) == (cause, Repair(RepairKind.RESTORE_VOLUME, "data"))
     snapshot.info.troubled_volumes.add(copy={**copy, "standby": {"node_id": "n3", "snapshot_id": "a"}})
