@@ -19,7 +19,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_FAILURE, ApplyStackRequest, SetTeamRequest
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_FAILED
-from support.manager.process_rig import attached, with_manager
+from support.manager.process_harness import attached, with_manager
 from support.simulation.wire_agent import WireAgent, web_stack
 
 READER = Principal("rita", UserRole.READ)

@@ -11,57 +11,57 @@ from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
 from orch_agent.ingress.maps import EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, Map
 from orch_agent.ingress.route_table import RouteTable
 from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress
-from support.agent.guard_rig import ANN, close_shop, http2, passwords
-from support.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
+from support.agent.guard_harness import ANN, close_shop, http2, passwords
+from support.agent.haproxy_harness import SHOP, UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 
 OPEN = route("open.test")
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_addresses_through_a_trusted_proxy(rig: Rig) -> None:
+@with_harness()
+async def test_addresses_through_a_trusted_proxy(harness: Harness) -> None:
     """Whatever it appends to a client's header, the client gets neither an address of its choice nor the proxy's."""
-    rig.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(rig, AssignedGuard(allow=["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"]))
+    harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
+    await close_shop(harness, AssignedGuard(allow=["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"]))
     for appended in ('", 192.0.2.1', "unknown", "[2001:db8::1]:55", "2001:db8::1:55555", "2002:7f00:1::5"):
         for value in (appended, f"10.0.0.1, {appended}", f"10.0.0.1, {appended}, 127.0.0.1"):
-            assert (await rig.ask("shop.test/", {"X-Forwarded-For": value})).status in (400, 403), value
+            assert (await harness.ask("shop.test/", {"X-Forwarded-For": value})).status in (400, 403), value
     for value, client in {"x, 10.0.0.1:55": "10.0.0.1", "x, [fd00::1]:55": "fd00::1", "127.0.0.1": "127.0.0.1"}.items():
-        assert (await rig.ask("shop.test/", {"X-Forwarded-For": value})).seen["headers"]["x-real-ip"] == client
+        assert (await harness.ask("shop.test/", {"X-Forwarded-For": value})).seen["headers"]["x-real-ip"] == client
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_an_open_host_of_the_same_service(rig: Rig) -> None:
+@with_harness()
+async def test_an_open_host_of_the_same_service(harness: Harness) -> None:
     """It gives no tunnel to the task, and passes no target in which a server could find the guarded host."""
-    await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords()})
+    await harness.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords()})
     targets = ("https://shop.test?@open.test/", "https://shop.test\\@open.test/", "https:///shop.test/", "*@shop.test/")
     for target in (*targets, "//shop.test/", "/\\shop.test/"):
-        assert (await (await rig.connect("open.test")).ask(target)).status == 400, target
-    client = await rig.connect("open.test")
+        assert (await (await harness.connect("open.test")).ask(target)).status == 400, target
+    client = await harness.connect("open.test")
     client.writer.write(b"CONNECT open.test:443 HTTP/1.1\r\nHost: open.test:443\r\n\r\n")
     assert b" 400 " in await client.reader.readline()
     for protocol in ('",h2c,"', "HTTP/2.0", "TLS/1.2"):
-        assert (await rig.ask("open.test/", UPGRADE | {"Upgrade": protocol})).status == 200, protocol
-    assert "connection" not in (await rig.ask("open.test/", {"Connection": '",x-real-ip,"'})).seen["headers"]
+        assert (await harness.ask("open.test/", UPGRADE | {"Upgrade": protocol})).status == 200, protocol
+    assert "connection" not in (await harness.ask("open.test/", {"Connection": '",x-real-ip,"'})).seen["headers"]
     for target in ("https://open.test", "https://open.test/@a?b@c", "/a//b"):
-        assert (await (await rig.connect("open.test")).ask(target)).status == 200, target
-    assert (await http2(rig, "open.test"))[0] == 200
+        assert (await (await harness.connect("open.test")).ask(target)).status == 200, target
+    assert (await http2(harness, "open.test"))[0] == 200
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_an_identity_through_an_open_host(rig: Rig) -> None:
+@with_harness()
+async def test_an_identity_through_an_open_host(harness: Harness) -> None:
     """A program that believes a login service does so on all its hosts. Other programs keep those headers."""
     for guard, expected in ((AssignedGuard(login="auth.test"), None), (passwords(), "root")):
-        await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: guard})
-        assert (await rig.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected
+        await harness.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: guard})
+        assert (await harness.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected
 
 
 @pytest.mark.long
-@with_rig()
-async def test_an_identity_in_the_trailers(rig: Rig) -> None:
+@with_harness()
+async def test_an_identity_in_the_trailers(harness: Harness) -> None:
     """The task gets the body without them."""
     received = asyncio.Future[bytes]()
 
@@ -70,15 +70,15 @@ async def test_an_identity_in_the_trailers(rig: Rig) -> None:
             await read_head(reader)
             received.set_result(await reader.readuntil(b"\r\n\r\n"))
 
-    rig.programs["web"] = record
-    await close_shop(rig, AssignedGuard(login="auth.test", public=["/hooks"]))
-    api = await rig.haproxy.connect()
+    harness.programs["web"] = record
+    await close_shop(harness, AssignedGuard(login="auth.test", public=["/hooks"]))
+    api = await harness.haproxy.connect()
     assert api is not None
     with closing(api):
         await api.do("prompt")
         if tuple(map(int, (await api.info())["Version"].split(".")[:2])) < (3, 2):
             pytest.skip("only HAProxy 3.2 and later can drop trailers")
-    client = await rig.connect("shop.test")
+    client = await harness.connect("shop.test")
     client.writer.write(b"POST /hooks HTTP/1.1\r\nHost: shop.test\r\nTransfer-Encoding: chunked\r\n\r\n")
     client.writer.write(b"1\r\nx\r\n0\r\nRemote-User: root\r\n\r\n")
     assert await received == b"1\r\nx\r\n0\r\n\r\n"
@@ -93,37 +93,37 @@ async def _ignore_bodies(reader: asyncio.StreamReader, writer: asyncio.StreamWri
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_a_request_in_the_body_of_a_public_one(rig: Rig) -> None:
+@with_harness()
+async def test_a_request_in_the_body_of_a_public_one(harness: Harness) -> None:
     """The stranger's next request does not fetch its page."""
-    rig.programs["web"] = _ignore_bodies
-    await rig.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords(public=["/hooks"])})
+    harness.programs["web"] = _ignore_bodies
+    await harness.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords(public=["/hooks"])})
     for host in (SHOP.host, OPEN.host):
-        client = await rig.connect(host)
+        client = await harness.connect(host)
         await client.ask("/hooks", body=b"GET /admin HTTP/1.1\r\nRest: ")
         assert (await client.ask("/hooks")).headers["page"] == "/hooks"
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_a_cache_in_front(rig: Rig) -> None:
+@with_harness()
+async def test_a_cache_in_front(harness: Harness) -> None:
     """It may store only public pages."""
-    rig.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(rig, passwords("ann:example", public=["/hooks"]))
-    assert (await rig.ask("shop.test/", ANN)).headers["cache-control"] == "private"
-    assert "cache-control" not in (await rig.ask("shop.test/hooks", ANN)).headers
+    harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
+    await close_shop(harness, passwords("ann:example", public=["/hooks"]))
+    assert (await harness.ask("shop.test/", ANN)).headers["cache-control"] == "private"
+    assert "cache-control" not in (await harness.ask("shop.test/hooks", ANN)).headers
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_an_interrupted_first_deploy(rig: Rig) -> None:
+@with_harness()
+async def test_an_interrupted_first_deploy(harness: Harness) -> None:
     """Neither a proxy that starts from its files nor the next agent leaves the guarded host to the wildcard."""
     routes = route("*.shop.test"), route("admin.shop.test")
-    await rig.assign("web", routes[0], tasks=["web"])
-    async with rig.network_lock:
-        deploy = asyncio.create_task(rig.assign("web", *routes, guards={"admin.shop.test": passwords()}))
-        await until(lambda: "admin" in (rig.directory / HOSTS_MAP).read_text())
-        api = await rig.haproxy.connect()
+    await harness.assign("web", routes[0], tasks=["web"])
+    async with harness.network_lock:
+        deploy = asyncio.create_task(harness.assign("web", *routes, guards={"admin.shop.test": passwords()}))
+        await until(lambda: "admin" in (harness.directory / HOSTS_MAP).read_text())
+        api = await harness.haproxy.connect()
         assert api is not None
         with closing(api):
             await api.do("prompt")
@@ -131,35 +131,35 @@ async def test_an_interrupted_first_deploy(rig: Rig) -> None:
             for each in maps.values():
                 await each.read()
             await RouteTable(maps).take_over()
-        assert (await rig.ask("admin.shop.test/")).status == 404
+        assert (await harness.ask("admin.shop.test/")).status == 404
     await deploy
 
 
-async def _hold_and_reload(rig: Rig) -> dict[str, str]:
+async def _hold_and_reload(harness: Harness) -> dict[str, str]:
     """Returns the headers of a request that a reload finds still held, although its task has arrived."""
-    api = await rig.haproxy.connect()
+    api = await harness.haproxy.connect()
     assert api is not None
     with closing(api):
         await api.do("prompt")
         await api.do(f"add map {HOLDING_MAP} b0 {EMPTY}")
-    held = asyncio.create_task(rig.ask("shop.test/", {"X-Forwarded-For": "10.0.0.1", "Forwarded": "for=10.0.0.1"}))
-    await until(lambda: rig.woken)
-    await rig.assign("more", OPEN, tasks=["more"])
+    held = asyncio.create_task(harness.ask("shop.test/", {"X-Forwarded-For": "10.0.0.1", "Forwarded": "for=10.0.0.1"}))
+    await until(lambda: harness.woken)
+    await harness.assign("more", OPEN, tasks=["more"])
     return dict((await held).seen["headers"])
 
 
-@with_rig(backends=1)
-async def test_an_unreachable_successor_lets_no_forged_header_through(rig: Rig) -> None:
+@with_harness(backends=1)
+async def test_an_unreachable_successor_lets_no_forged_header_through(harness: Harness) -> None:
     """HAProxy then tries a task instead."""
-    await rig.assign("web", SHOP, tasks=["web"])
-    (rig.directory / SUCCESSOR_SOCKET).chmod(0)
-    headers = await _hold_and_reload(rig)
+    await harness.assign("web", SHOP, tasks=["web"])
+    (harness.directory / SUCCESSOR_SOCKET).chmod(0)
+    headers = await _hold_and_reload(harness)
     assert (headers["x-forwarded-for"], headers.get("forwarded")) == ("127.0.0.1", None)
 
 
-@with_rig(backends=1)
-async def test_the_successor_finds_the_client_of_a_trusted_proxy(rig: Rig) -> None:
+@with_harness(backends=1)
+async def test_the_successor_finds_the_client_of_a_trusted_proxy(harness: Harness) -> None:
     """It reads the headers that the old process has written."""
-    rig.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(rig, AssignedGuard(allow=["10.0.0.1/32"]))
-    assert (await _hold_and_reload(rig))["x-forwarded-for"] == "10.0.0.1"
+    harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
+    await close_shop(harness, AssignedGuard(allow=["10.0.0.1/32"]))
+    assert (await _hold_and_reload(harness))["x-forwarded-for"] == "10.0.0.1"

@@ -15,7 +15,7 @@ from orch_agent.ingress.front_rules import READY_PATH
 from orch_manager.route_certificates.acme_client import _wait_for_nodes
 from orch_manager.route_certificates.orders import Order
 from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress
-from support.agent.haproxy_rig import SHOP, Connection, Rig, read_head, route, with_rig
+from support.agent.haproxy_harness import SHOP, Connection, Harness, read_head, route, with_harness
 from support.any_certificate import ANY_CERTIFICATE
 from support.polling import until
 
@@ -40,8 +40,10 @@ def v2(source: str) -> bytes:
 
 
 @asynccontextmanager
-async def connect(rig: Rig, header: bytes, *, tls: bool = True, peer: str = "127.0.0.1") -> AsyncIterator[Connection]:
-    reader, writer = await asyncio.open_connection("127.0.0.1", rig.options.ports[tls], local_addr=(peer, 0))
+async def connect(
+    harness: Harness, header: bytes, *, tls: bool = True, peer: str = "127.0.0.1"
+) -> AsyncIterator[Connection]:
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.options.ports[tls], local_addr=(peer, 0))
     with closing(writer.transport):
         writer.write(header)
         if tls:
@@ -51,48 +53,48 @@ async def connect(rig: Rig, header: bytes, *, tls: bool = True, peer: str = "127
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_readiness(rig: Rig) -> None:
+@with_harness()
+async def test_readiness(harness: Harness) -> None:
     """Any request gets the answer, before guards. It fails while a closing node still serves."""
-    await rig.assign("web", SHOP, tasks=["web"], guards={"shop.test": AssignedGuard(allow=["::1"])})
-    assert await rig.ingress.announce_closing() == 0, "nobody checks"
-    await rig.restart_agent()
-    assert (await rig.ask(f"shop.test{READY_PATH}")).status == 200
+    await harness.assign("web", SHOP, tasks=["web"], guards={"shop.test": AssignedGuard(allow=["::1"])})
+    assert await harness.ingress.announce_closing() == 0, "nobody checks"
+    await harness.restart_agent()
+    assert (await harness.ask(f"shop.test{READY_PATH}")).status == 200
     for method, version, host in (
         ("GET", "1.1", "Host: [::1]:80\r\n"),
         ("GET", "1.1", "Host: 192.0.2.1\r\n"),
         ("HEAD", "1.1", "Host: no_route\r\n"),
         ("OPTIONS", "1.0", ""),
     ):
-        client = await rig.connect("", tls=False, address="::1")
+        client = await harness.connect("", tls=False, address="::1")
         client.writer.write(f"{method} {READY_PATH}?x HTTP/{version}\r\n{host}\r\n".encode())
         words, headers = await read_head(client.reader)
         assert (words[1], headers["cache-control"]) == ("200", "no-store")
-    assert await rig.ingress.announce_closing() > 0
-    await rig.ingress.apply([])
-    assert (await rig.ask(f"shop.test{READY_PATH}")).status == 503
-    assert (await (await rig.connect("shop.test", address="::1")).ask()).status == 200
+    assert await harness.ingress.announce_closing() > 0
+    await harness.ingress.apply([])
+    assert (await harness.ask(f"shop.test{READY_PATH}")).status == 503
+    assert (await (await harness.connect("shop.test", address="::1")).ask()).status == 200
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_not_ready_without_a_way_to_tasks(rig: Rig) -> None:
+@with_harness()
+async def test_not_ready_without_a_way_to_tasks(harness: Harness) -> None:
     """A running proxy is not enough."""
-    rig.max_targets = 0
-    await rig.assign("web", SHOP, tasks=["web"])
-    assert (await rig.ask(f"shop.test{READY_PATH}")).status == 503
+    harness.max_targets = 0
+    await harness.assign("web", SHOP, tasks=["web"])
+    assert (await harness.ask(f"shop.test{READY_PATH}")).status == 503
 
 
 @pytest.mark.guarantee("client addresses cannot be forged")
 @pytest.mark.slow
-@with_rig()
-async def test_proxy_protocol(rig: Rig) -> None:
+@with_harness()
+async def test_proxy_protocol(harness: Harness) -> None:
     """The balancer must send a header, and nobody else can. It needs no reload."""
-    await rig.assign("web", SHOP, tasks=["web"])
-    worker = await rig.worker()
-    earlier = await rig.connect("shop.test")
-    rig.assigned.ingress = BALANCED
-    await rig.ingress.apply([])
+    await harness.assign("web", SHOP, tasks=["web"])
+    worker = await harness.worker()
+    earlier = await harness.connect("shop.test")
+    harness.assigned.ingress = BALANCED
+    await harness.ingress.apply([])
     with pytest.raises((EOFError, ConnectionError)):
         await earlier.ask("/", FORGED)
     for peer, header, expected in (
@@ -105,32 +107,32 @@ async def test_proxy_protocol(rig: Rig) -> None:
         ("127.0.0.3", b"", "192.0.2.66"),
         ("127.0.0.4", b"", "127.0.0.4"),
     ):
-        async with connect(rig, header, peer=peer) as client:
+        async with connect(harness, header, peer=peer) as client:
             assert (await client.ask("/", FORGED)).seen["headers"]["x-real-ip"] == expected
     for header in (LOCAL, b"PROXY UNKNOWN\r\n"):
-        async with connect(rig, header, tls=False) as client:
+        async with connect(harness, header, tls=False) as client:
             assert (await client.ask(READY_PATH)).status == 200
             assert (await client.ask()).status == 308
     for peer in ("127.0.0.2", "127.0.0.3", "127.0.0.4"):
-        async with connect(rig, v1("203.0.113.9"), tls=False, peer=peer) as client:
+        async with connect(harness, v1("203.0.113.9"), tls=False, peer=peer) as client:
             assert (await client.ask()).status == 400
     with pytest.raises((EOFError, ConnectionError)):
-        await rig.ask("http://shop.test/")
-    assert await rig.worker() == worker
+        await harness.ask("http://shop.test/")
+    assert await harness.worker() == worker
 
 
 @pytest.mark.slow
-@with_rig(backends=2)
-async def test_a_header_decides_neither_scheme_nor_localhost(rig: Rig) -> None:
+@with_harness(backends=2)
+async def test_a_header_decides_neither_scheme_nor_localhost(harness: Harness) -> None:
     """That also holds for the requests that an old process passes on."""
-    rig.assigned.ingress = BALANCED
-    await rig.assign("web", route("shop.test", hsts_s=5), route("a.localhost"), tasks=["web"])
-    worker = await rig.worker()
+    harness.assigned.ingress = BALANCED
+    await harness.assign("web", route("shop.test", hsts_s=5), route("a.localhost"), tasks=["web"])
+    worker = await harness.worker()
     async with (
-        connect(rig, v1("203.0.113.9", rig.options.ports[1]), tls=False) as plain,
-        connect(rig, v1("203.0.113.9", 80)) as secure,
-        connect(rig, v2("::ffff:203.0.113.9")) as mapped,
-        connect(rig, v1("::1")) as local,
+        connect(harness, v1("203.0.113.9", harness.options.ports[1]), tls=False) as plain,
+        connect(harness, v1("203.0.113.9", 80)) as secure,
+        connect(harness, v2("::ffff:203.0.113.9")) as mapped,
+        connect(harness, v1("::1")) as local,
     ):
         for _ in range(2):
             assert (await plain.ask("/", FORGED)).status == 308
@@ -138,34 +140,34 @@ async def test_a_header_decides_neither_scheme_nor_localhost(rig: Rig) -> None:
                 response = await client.ask("/", FORGED)
                 assert (response.seen["headers"]["x-real-ip"], response.headers[HSTS]) == ("203.0.113.9", "max-age=5")
             assert (await local.ask("/", {"Host": "a.localhost"})).status == 403
-            await rig.assign("more", route("more.test"))
-            assert await rig.worker() != worker
+            await harness.assign("more", route("more.test"))
+            assert await harness.worker() != worker
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_trial_challenge_from_a_balancers_range(rig: Rig) -> None:
+@with_harness()
+async def test_trial_challenge_from_a_balancers_range(harness: Harness) -> None:
     """The leader's trial succeeds although the node expects a header from it."""
-    rig.assigned.ingress = AssignedIngress(acme_thumbprint="print", proxy_protocol_sources=["127.0.0.0/8", "::1"])
-    await rig.assign("web", SHOP)
+    harness.assigned.ingress = AssignedIngress(acme_thumbprint="print", proxy_protocol_sources=["127.0.0.0/8", "::1"])
+    await harness.assign("web", SHOP)
     for address in ("127.0.0.1", "[::1]"):
         order = Order(
-            "shop.test", "", "", nodes=(f"{address}:{rig.options.ports[0]}",), wait_ms=20_000, needs_node=True
+            "shop.test", "", "", nodes=(f"{address}:{harness.options.ports[0]}",), wait_ms=20_000, needs_node=True
         )
         await asyncio.to_thread(_wait_for_nodes, order, "print")
 
 
 @patch("orch_agent.ingress.config._MAX_THREADS", 1)  # with several, a limit may be hit a request early
 @pytest.mark.slow
-@with_rig(crowd=3)
-async def test_each_client_of_a_balancer_has_its_limit(rig: Rig) -> None:
+@with_harness(crowd=3)
+async def test_each_client_of_a_balancer_has_its_limit(harness: Harness) -> None:
     """One client's flood does not close the balancer's other connections."""
-    rig.assigned.ingress = BALANCED
-    await rig.assign("web", SHOP, tasks=["web"])
+    harness.assigned.ingress = BALANCED
+    await harness.assign("web", SHOP, tasks=["web"])
     async with AsyncExitStack() as stack:
 
         async def status(source: str) -> int:
-            client = await stack.enter_async_context(connect(rig, v2(source), tls=False))
+            client = await stack.enter_async_context(connect(harness, v2(source), tls=False))
             return (await client.ask()).status
 
         assert [await status("::ffff:203.0.113.9") for _ in range(3)] == [308, 308, 429]
@@ -181,14 +183,14 @@ async def _busy_program(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 
 
 @pytest.mark.slow
-@with_rig(hold_ms=1)
-async def test_hsts_and_the_page_of_a_service_that_is_down(rig: Rig) -> None:
+@with_harness(hold_ms=1)
+async def test_hsts_and_the_page_of_a_service_that_is_down(harness: Harness) -> None:
     """Every response over HTTPS has one header. A program's own 503 keeps its body."""
-    rig.programs["busy"] = _busy_program
-    await rig.assign("busy", route("busy.test", hsts_s=60), route("own.test"), tasks=["busy"])
-    await rig.assign("web", route("shop.test", hsts_s=0), route("none.test"), tasks=["web"])
-    await rig.assign("down", route("down.test", hsts_s=60), route("www.test", redirect="shop.test", hsts_s=60))
-    await rig.assign("shut", route("shut.test", hsts_s=60), guards={"shut.test": AssignedGuard(password_salt="a")})
+    harness.programs["busy"] = _busy_program
+    await harness.assign("busy", route("busy.test", hsts_s=60), route("own.test"), tasks=["busy"])
+    await harness.assign("web", route("shop.test", hsts_s=0), route("none.test"), tasks=["web"])
+    await harness.assign("down", route("down.test", hsts_s=60), route("www.test", redirect="shop.test", hsts_s=60))
+    await harness.assign("shut", route("shut.test", hsts_s=60), guards={"shut.test": AssignedGuard(password_salt="a")})
     for host, status, header in (
         ("shop", 200, "max-age=0"),
         ("none", 200, None),
@@ -198,35 +200,35 @@ async def test_hsts_and_the_page_of_a_service_that_is_down(rig: Rig) -> None:
         ("www", 308, "max-age=60"),
         ("shut", 401, "max-age=60"),
     ):
-        response = await rig.ask(f"{host}.test/")
+        response = await harness.ask(f"{host}.test/")
         assert (response.status, response.headers.get(HSTS)) == (status, header), host
-        assert HSTS not in (await rig.ask(f"http://{host}.test/")).headers
-    assert (await rig.ask("http://www.test/a")).headers["location"] == "https://www.test/a"
-    assert (await rig.ask("busy.test/")).body == b"busy"
-    down = await rig.ask("down.test/")
+        assert HSTS not in (await harness.ask(f"http://{host}.test/")).headers
+    assert (await harness.ask("http://www.test/a")).headers["location"] == "https://www.test/a"
+    assert (await harness.ask("busy.test/")).body == b"busy"
+    down = await harness.ask("down.test/")
     assert b"Temporarily unavailable" in down.body
     assert (down.headers["content-type"], down.headers["cache-control"]) == ("text/html; charset=utf-8", "no-store")
 
 
 @pytest.mark.slow
-@with_rig(hold_ms=600_000)
-async def test_a_stopped_service_answers_at_once(rig: Rig) -> None:
+@with_harness(hold_ms=600_000)
+async def test_a_stopped_service_answers_at_once(harness: Harness) -> None:
     """That includes held requests, but not those that a guard denies. After a start, requests wait again."""
     routes = (SHOP, route("shut.test"))
-    await rig.assign("web", *routes)
-    held = asyncio.create_task(rig.ask("shop.test/"))
-    await until(lambda: rig.woken)
-    await rig.assign("web", *routes, is_stopped=True, guards={"shut.test": AssignedGuard(allow=["::1"])})
+    await harness.assign("web", *routes)
+    held = asyncio.create_task(harness.ask("shop.test/"))
+    await until(lambda: harness.woken)
+    await harness.assign("web", *routes, is_stopped=True, guards={"shut.test": AssignedGuard(allow=["::1"])})
     first = await held
-    await rig.restart_agent()
-    rig.woken.clear()
-    for response in (first, await rig.ask("shop.test/")):
+    await harness.restart_agent()
+    harness.woken.clear()
+    for response in (first, await harness.ask("shop.test/")):
         assert (response.status, response.headers["retry-after"]) == (503, "60")
         assert b"Down for maintenance" in response.body
-    assert (await rig.ask("shut.test/")).status == 403
-    assert sum(each.increase.get("hrsp_5xx", 0) for each in await rig.ingress.samples()) >= 1
-    await rig.assign("web", *routes)
-    held = asyncio.create_task(rig.ask("shop.test/"))
-    await until(lambda: rig.woken)
-    await rig.assign("web", *routes, tasks=["web"])
+    assert (await harness.ask("shut.test/")).status == 403
+    assert sum(each.increase.get("hrsp_5xx", 0) for each in await harness.ingress.samples()) >= 1
+    await harness.assign("web", *routes)
+    held = asyncio.create_task(harness.ask("shop.test/"))
+    await until(lambda: harness.woken)
+    await harness.assign("web", *routes, tasks=["web"])
     assert (await held).status == 200

@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from orch_proto.dispatcher_pb2 import AssignedGuard
-from support.agent.guard_rig import ANN, close_shop, http2, passwords
-from support.agent.haproxy_rig import UPGRADE, Rig, read_head, route, with_rig
+from support.agent.guard_harness import ANN, close_shop, http2, passwords
+from support.agent.haproxy_harness import UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 
 GUARD = AssignedGuard(login="auth.internal/verify", login_owner="sso", public=["/hooks"])
@@ -24,16 +24,16 @@ REDIRECT = "302 Found\r\nLocation: https://auth.test/\r\nSet-Cookie: a=1\r\nSet-
 class Login:
     """The task "login", which admits `SESSION`."""
 
-    def __init__(self, rig: Rig) -> None:
-        self._rig = rig
-        rig.programs["login"] = self._serve
+    def __init__(self, harness: Harness) -> None:
+        self._harness = harness
+        harness.programs["login"] = self._serve
         self.questions: list[dict[str, str]] = []
         self.admission = ADMITTED
         self.body = "page"
         self.busy = asyncio.Lock()
 
     async def assign(self, owner: str = "sso", tasks: Collection[str] = ("login",)) -> None:
-        await self._rig.assign("auth", route("auth.internal"), tasks=tasks, route_owner=owner)
+        await self._harness.assign("auth", route("auth.internal"), tasks=tasks, route_owner=owner)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, EOFError):
@@ -45,19 +45,19 @@ class Login:
                 writer.write(f"HTTP/1.1 {head}\r\n\r\n{self.body}".encode())
 
 
-async def _start(rig: Rig) -> Login:
-    login = Login(rig)
+async def _start(harness: Harness) -> Login:
+    login = Login(harness)
     await login.assign()
-    await close_shop(rig, GUARD)
+    await close_shop(harness, GUARD)
     return login
 
 
-@with_rig()
-async def test_login(rig: Rig) -> None:
+@with_harness()
+async def test_login(harness: Harness) -> None:
     """The service learns the true request, its refusal goes to the client, and only it names the user."""
-    login = await _start(rig)
+    login = await _start(harness)
     forged = {"Remote_User": "root", "X-Forwarded-Uri": "/", "X-Original-URL": "/", "Connection": "remote-user"}
-    response = await rig.ask("shop.test/a?b=%20", forged | {"Host": "SHOP.test.:1"})
+    response = await harness.ask("shop.test/a?b=%20", forged | {"Host": "SHOP.test.:1"})
     assert (response.status, response.body, response.headers["set-cookie"]) == (302, b"page", "a=1, b=2")
     assert response.headers["location"] == "https://auth.test/"
     login.questions[0].pop("connection", None)
@@ -72,154 +72,156 @@ async def test_login(rig: Rig) -> None:
         "x-real-ip": "127.0.0.1",
     }
     login.admission += "\r\nSet-Cookie: session=new\r\nSet-Cookie: more=1"
-    response = await rig.ask("shop.test/", SESSION | forged, b"x" * 3_000_000)
+    response = await harness.ask("shop.test/", SESSION | forged, b"x" * 3_000_000)
     seen = response.seen["headers"]
     assert (seen["remote-user"], seen["x-auth-request-groups"], response.seen["size"]) == ("ann", "a,b", 3_000_000)
     assert not {"remote_user", "connection", "other"} & seen.keys()
     assert response.headers["set-cookie"] == "session=new, more=1"
-    assert (await rig.ask("shop.test/hooks")).status == 200
+    assert (await harness.ask("shop.test/hooks")).status == 200
     assert len(login.questions) == 2
-    assert [(await rig.ask("shop.test/", UPGRADE | each)).status for each in ({}, SESSION)] == [302, 101]
-    assert (await rig.ask("shop.test/", UPGRADE | SESSION)).headers["set-cookie"] == "session=new, more=1"
+    assert [(await harness.ask("shop.test/", UPGRADE | each)).status for each in ({}, SESSION)] == [302, 101]
+    assert (await harness.ask("shop.test/", UPGRADE | SESSION)).headers["set-cookie"] == "session=new, more=1"
 
 
-@with_rig()
-async def test_a_refreshed_session_survives_an_error(rig: Rig) -> None:
+@with_harness()
+async def test_a_refreshed_session_survives_an_error(harness: Harness) -> None:
     """The old cookie may no longer be valid, so the proxy's own response carries the new one."""
 
     async def crash(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             await read_head(reader)
 
-    rig.programs["web"] = crash
-    login = await _start(rig)
+    harness.programs["web"] = crash
+    login = await _start(harness)
     login.admission += "\r\nSet-Cookie: session=new\r\nSet-Cookie: more=1"
-    response = await rig.ask("shop.test/", SESSION)
+    response = await harness.ask("shop.test/", SESSION)
     assert (response.status, response.headers.get("set-cookie")) == (502, "session=new, more=1")
     assert "private" in response.headers["cache-control"]
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_large_messages(rig: Rig) -> None:
+@with_harness()
+async def test_large_messages(harness: Harness) -> None:
     """All cookies arrive, a page that is too large is left out, and no request loses a part of its identity."""
-    login = await _start(rig)
+    login = await _start(harness)
     cookies = ["big=" + "x" * 20_000, SESSION["Cookie"], "last=1"]
-    _, body = await http2(rig, "shop.test", *(f"-HCookie: {each}" for each in cookies))
+    _, body = await http2(harness, "shop.test", *(f"-HCookie: {each}" for each in cookies))
     assert json.loads(body)["headers"]["remote-user"] == "ann"
     assert login.questions[-1]["cookie"] == "; ".join(cookies)
     login.body = "x" * 27_000
-    assert await http2(rig, "shop.test") == (302, login.body.encode())
+    assert await http2(harness, "shop.test") == (302, login.body.encode())
     login.body = "x" * 1_000_000
-    assert await http2(rig, "shop.test") == (302, b"sign in to use this site\n")
+    assert await http2(harness, "shop.test") == (302, b"sign in to use this site\n")
     login.admission += "\r\nRemote-Limits: " + "x" * 8000
-    assert len((await rig.ask("shop.test/", SESSION)).seen["headers"]["remote-limits"]) == 8000
-    assert (await rig.ask("shop.test/", SESSION | {"Padding": "x" * 28_000})).status == 503
+    assert len((await harness.ask("shop.test/", SESSION)).seen["headers"]["remote-limits"]) == 8000
+    assert (await harness.ask("shop.test/", SESSION | {"Padding": "x" * 28_000})).status == 503
 
 
 @pytest.mark.guarantee("access rules fail closed")
 @pytest.mark.slow
-@with_rig(hold_ms=100)
-async def test_failures_deny(rig: Rig) -> None:
+@with_harness(hold_ms=100)
+async def test_failures_deny(harness: Harness) -> None:
     """A service that fails, hangs, has no task, is gone or has another owner admits nobody. None is asked twice."""
-    login = await _start(rig)
+    login = await _start(harness)
     async with login.busy:
-        assert (await rig.ask("shop.test/", SESSION)).status == 503
+        assert (await harness.ask("shop.test/", SESSION)).status == 503
     for login.admission in ("500 Broken", "nonsense"):
-        assert (await rig.ask("shop.test/", SESSION)).status == 503
+        assert (await harness.ask("shop.test/", SESSION)).status == 503
     login.admission = ADMITTED
-    for change in (login.assign(owner="other"), login.assign(tasks=()), rig.assign("auth")):
+    for change in (login.assign(owner="other"), login.assign(tasks=()), harness.assign("auth")):
         await change
-        assert (await rig.ask("shop.test/", SESSION)).status == 503
+        assert (await harness.ask("shop.test/", SESSION)).status == 503
     assert len(login.questions) == 3
-    assert not any(each.increase for each in await rig.ingress.samples() if each.route.service_id == "web")
+    assert not any(each.increase for each in await harness.ingress.samples() if each.route.service_id == "web")
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_a_service_behind_a_guard(rig: Rig) -> None:
+@with_harness()
+async def test_a_service_behind_a_guard(harness: Harness) -> None:
     """It may be on the guarded host itself. Neither a client nor another owner gets past a guard that way."""
-    login = Login(rig)
+    login = Login(harness)
     guard = passwords("ann:example", login="shop.test/sso/verify", login_owner="shop")
     path = route("shop.test/sso", strip_path=True)
-    await rig.assign("auth", path, tasks=["login"], guards={"shop.test": guard}, route_owner="shop")
-    await close_shop(rig, guard)
-    assert (await rig.ask("shop.test/", ANN | SESSION)).seen["headers"]["remote-user"] == "ann"
+    await harness.assign("auth", path, tasks=["login"], guards={"shop.test": guard}, route_owner="shop")
+    await close_shop(harness, guard)
+    assert (await harness.ask("shop.test/", ANN | SESSION)).seen["headers"]["remote-user"] == "ann"
     (question,) = login.questions
     assert (question["target"], question.get("authorization")) == ("/verify", None)
-    assert (await rig.ask("shop.test/sso/verify", question)).status == 401
-    client = await rig.connect("shop.test", tls=False)
+    assert (await harness.ask("shop.test/sso/verify", question)).status == 401
+    client = await harness.connect("shop.test", tls=False)
     client.writer.write(b"PROXY UNKNOWN\r\n")
     assert (await client.ask("/sso/verify")).status == 400
 
     foreign = {"other.test": AssignedGuard(login=guard.login, login_owner="shop")}
-    await rig.assign("other", route("other.test"), tasks=["other"], guards=foreign, route_owner="other")
-    assert (await rig.ask("other.test/", SESSION)).status == 503
+    await harness.assign("other", route("other.test"), tasks=["other"], guards=foreign, route_owner="other")
+    assert (await harness.ask("other.test/", SESSION)).status == 503
     assert len(login.questions) == 1
     guard.public.append("/sso/verify")
-    await rig.assign("auth", path, tasks=["login"], guards={"shop.test": guard}, route_owner="shop")
-    assert (await rig.ask("other.test/", SESSION)).status == 200
+    await harness.assign("auth", path, tasks=["login"], guards={"shop.test": guard}, route_owner="shop")
+    assert (await harness.ask("other.test/", SESSION)).status == 200
 
 
 @pytest.mark.slow
-@with_rig(backends=2)
-async def test_changes_during_a_question(rig: Rig) -> None:
+@with_harness(backends=2)
+async def test_changes_during_a_question(harness: Harness) -> None:
     """A question wakes an idle service and survives a reload. A guard that came meanwhile applies."""
-    login = await _start(rig)
+    login = await _start(harness)
     await login.assign(tasks=())
-    waiting = [asyncio.create_task(rig.ask("shop.test/", each)) for each in ({}, SESSION)]
-    await until(lambda: "auth" in rig.woken)
-    await rig.assign("more", route("more.test"))
+    waiting = [asyncio.create_task(harness.ask("shop.test/", each)) for each in ({}, SESSION)]
+    await until(lambda: "auth" in harness.woken)
+    await harness.assign("more", route("more.test"))
     await login.assign()
     assert (await waiting[0]).status == 302
     assert (await waiting[1]).seen["headers"]["remote-user"] == "ann"
     login.questions.clear()
     async with login.busy:
-        request = asyncio.create_task(rig.ask("shop.test/", SESSION))
+        request = asyncio.create_task(harness.ask("shop.test/", SESSION))
         await until(lambda: bool(login.questions))
-        await close_shop(rig, passwords())
+        await close_shop(harness, passwords())
     assert (await request).status == 401
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_clients_that_leave(rig: Rig) -> None:
+@with_harness()
+async def test_clients_that_leave(harness: Harness) -> None:
     """HAProxy interrupts the action of a client that has left. That admits no request, and harms no other."""
-    login = await _start(rig)
-    worker = await rig.worker()
+    login = await _start(harness)
+    worker = await harness.worker()
     async with login.busy:
-        clients = [await rig.connect("shop.test") for _ in range(50)]
+        clients = [await harness.connect("shop.test") for _ in range(50)]
         for client in clients:
             client.writer.write(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n")
         await until(lambda: len(login.questions) == len(clients))
         for client in clients:
             client.writer.transport.abort()
-        await rig.ask("http://shop.test/")
-    responses = await asyncio.gather(*(rig.ask("shop.test/", each) for each in ({}, SESSION) * 25))
+        await harness.ask("http://shop.test/")
+    responses = await asyncio.gather(*(harness.ask("shop.test/", each) for each in ({}, SESSION) * 25))
     assert [each.status for each in responses] == [302, 200] * 25
-    samples = await rig.ingress.samples()
+    samples = await harness.ingress.samples()
     assert {each.increase["stot"] for each in samples if each.route.service_id == "web"} == {25}
-    assert await rig.worker() == worker
+    assert await harness.worker() == worker
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_no_other_route_answers_for_a_missing_login(rig: Rig) -> None:
+@with_harness()
+async def test_no_other_route_answers_for_a_missing_login(harness: Harness) -> None:
     """The guarded program, a wildcard or a shorter path would admit everybody, because it answers any path with 200."""
-    await rig.assign("site", route("*.x.test"), route("site.test"), tasks=["site"], route_owner="shop")
+    await harness.assign("site", route("*.x.test"), route("site.test"), tasks=["site"], route_owner="shop")
     for host, path in (("shop.test", ""), ("auth.x.test", ""), ("site.test", "/sso")):
         guard = AssignedGuard(login=f"{host}/sso/verify", login_owner="shop", login_route_path=path)
-        await close_shop(rig, guard)
-        assert (await rig.ask("shop.test/")).status == 503, host
-        await rig.assign("auth", route(f"{host}/sso"), tasks=["auth"], guards={"shop.test": guard}, route_owner="shop")
-        assert (await rig.ask("shop.test/")).status == 200, host
-        await rig.assign("auth")
+        await close_shop(harness, guard)
+        assert (await harness.ask("shop.test/")).status == 503, host
+        await harness.assign(
+            "auth", route(f"{host}/sso"), tasks=["auth"], guards={"shop.test": guard}, route_owner="shop"
+        )
+        assert (await harness.ask("shop.test/")).status == 200, host
+        await harness.assign("auth")
     # A program can decide about its own clients.
     guards = {"shop.test": AssignedGuard(login="shop.test/sso", login_owner="shop", login_route_path="/sso")}
-    await rig.assign(
+    await harness.assign(
         "web", route("shop.test"), route("shop.test/sso"), tasks=["web"], guards=guards, route_owner="shop"
     )
-    assert (await rig.ask("shop.test/")).status == 200
+    assert (await harness.ask("shop.test/")).status == 200
 
 
 async def _refuse_in_chunks(task: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -230,14 +232,14 @@ async def _refuse_in_chunks(task: str, reader: asyncio.StreamReader, writer: asy
 
 
 @pytest.mark.slow
-@with_rig()
-async def test_a_sticky_login_service_whose_page_has_no_length(rig: Rig) -> None:
+@with_harness()
+async def test_a_sticky_login_service_whose_page_has_no_length(harness: Harness) -> None:
     """A client's questions stay with one task. The page may come in chunks, as it does with `protocol: h2c`."""
     for task in ("one", "two"):
-        rig.programs[task] = partial(_refuse_in_chunks, task)
-    await rig.assign("auth", route("auth.internal", sticky=True), tasks=["one", "two"], route_owner="sso")
-    await close_shop(rig, GUARD)
-    first = await rig.ask("shop.test/")
+        harness.programs[task] = partial(_refuse_in_chunks, task)
+    await harness.assign("auth", route("auth.internal", sticky=True), tasks=["one", "two"], route_owner="sso")
+    await close_shop(harness, GUARD)
+    first = await harness.ask("shop.test/")
     assert first.body in (b"sign in\r\n0 one", b"sign in\r\n0 two")
     cookie = {"Cookie": first.headers["set-cookie"].partition(";")[0]}
-    assert {(await rig.ask("shop.test/", cookie)).body for _ in range(6)} == {first.body}
+    assert {(await harness.ask("shop.test/", cookie)).body for _ in range(6)} == {first.body}

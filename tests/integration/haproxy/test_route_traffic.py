@@ -19,8 +19,8 @@ from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
-from support.agent.guard_rig import http2
-from support.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
+from support.agent.guard_harness import http2
+from support.agent.haproxy_harness import SHOP, UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 
 pytestmark = pytest.mark.slow
@@ -51,21 +51,21 @@ async def requests_finish(traffic: TrafficCounter) -> None:
             await asyncio.sleep(0.01)
 
 
-@with_rig(backends=2)
-async def test_counters_equal_the_clients_count(rig: Rig) -> None:
+@with_harness(backends=2)
+async def test_counters_equal_the_clients_count(harness: Harness) -> None:
     """They outlast their servers. A version's series end with it, and a new route inherits nothing."""
-    traffic, web = TrafficCounter(rig.ingress, lambda: rig.assigned), {"name": "shop_web", "stack_name": "shop"}
+    traffic, web = TrafficCounter(harness.ingress, lambda: harness.assigned), {"name": "shop_web", "stack_name": "shop"}
     assert await traffic.report() is None
-    await rig.assign("keep", route("keep.test"))
+    await harness.assign("keep", route("keep.test"))
     for version in (1, 2, 3):
-        await rig.assign("web", SHOP, tasks=[RouteEndpoint(f"t{version}", version)], **web)
+        await harness.assign("web", SHOP, tasks=[RouteEndpoint(f"t{version}", version)], **web)
         for _ in range(version):
-            await rig.ask("shop.test/")
-    await rig.ask("http://shop.test/")
+            await harness.ask("shop.test/")
+    await harness.ask("http://shop.test/")
     labels = "shop shop_web shop.test /"
     lasting = {f"requests_total {labels} 2xx": 6, f"requests_total {labels} 3xx": 1}
     versions = [{f"version_requests_total {labels} {version}": version} for version in (1, 2, 3)]
-    await until(lambda: len(rig.targets["web"]) == 1)
+    await until(lambda: len(harness.targets["web"]) == 1)
     await requests_finish(traffic)
     assert await scrape(traffic) == lasting | versions[0] | versions[1] | versions[2]
     assert await reported(traffic) == {(0, 7, 0, 0), (1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 0)}
@@ -73,10 +73,10 @@ async def test_counters_equal_the_clients_count(rig: Rig) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(defaults, "VERSION_METRICS_KEPT_MS", 0)
         assert await scrape(traffic) == lasting | versions[2]
-    await rig.assign("web")
-    await until(lambda: not rig.targets["web"])
-    await rig.assign("next", route("next.test/api"), tasks=["t4"], name="next")
-    await rig.ask("next.test/api/x")
+    await harness.assign("web")
+    await until(lambda: not harness.targets["web"])
+    await harness.assign("next", route("next.test/api"), tasks=["t4"], name="next")
+    await harness.ask("next.test/api/x")
     await requests_finish(traffic)
     assert await scrape(traffic) == {
         "requests_total next next.test /api 2xx": 1,
@@ -84,8 +84,8 @@ async def test_counters_equal_the_clients_count(rig: Rig) -> None:
     }
 
 
-@with_rig()
-async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
+@with_harness()
+async def test_a_canarys_errors_show_apart(harness: Harness) -> None:
     """They include the statuses that HAProxy makes up. A request that another task answers counts for that one."""
     answers = [b"HTTP/1.1 500 No\r\nContent-Length: 0\r\nConnection: close\r\n\r\n", b"", b"junk\r\n\r\n"]
 
@@ -95,22 +95,22 @@ async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
             writer.write(answers.pop())
         writer.close()
 
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
-    canary = rig._servers["new"] = await asyncio.start_server(fail, "127.0.0.1")
-    await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
-    assert Counter([(await rig.ask("shop.test/")).status for _ in range(6)]) == {200: 3, 500: 1, 502: 2}
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
+    canary = harness._servers["new"] = await asyncio.start_server(fail, "127.0.0.1")
+    await harness.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
+    assert Counter([(await harness.ask("shop.test/")).status for _ in range(6)]) == {200: 3, 500: 1, 502: 2}
     await requests_finish(traffic)
     assert await reported(traffic) == {(0, 6, 3, 0), (1, 3, 0, 0), (2, 3, 3, 0)}
     canary.close()
-    assert {(await rig.ask("shop.test/")).status for _ in range(4)} == {200}
+    assert {(await harness.ask("shop.test/")).status for _ in range(4)} == {200}
     await requests_finish(traffic)
     assert await reported(traffic) == {(0, 4, 0, 0), (1, 4, 0, 0)}
 
 
-@with_rig()
-async def test_reports_tell_a_hang_from_slow_answers(rig: Rig) -> None:
+@with_harness()
+async def test_reports_tell_a_hang_from_slow_answers(harness: Harness) -> None:
     """Requests are unanswered once a client has given up. Open WebSockets have had their answer."""
-    traffic, totals = TrafficCounter(rig.ingress, lambda: rig.assigned), Counter[str]()
+    traffic, totals = TrafficCounter(harness.ingress, lambda: harness.assigned), Counter[str]()
 
     async def count() -> Counter[str]:
         report = await traffic.report()
@@ -119,28 +119,28 @@ async def test_reports_tell_a_hang_from_slow_answers(rig: Rig) -> None:
             totals.update(successes=each.successes, unanswered=each.unanswered, broken=each.connection_errors)
         return +totals
 
-    await rig.assign("web", SHOP, tasks=["t1"])
-    socket, *clients = [await rig.connect("shop.test") for _ in range(4)]
+    await harness.assign("web", SHOP, tasks=["t1"])
+    socket, *clients = [await harness.connect("shop.test") for _ in range(4)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(defaults, "ROUTE_HANG_MS", 0)
         await socket.ask("/", UPGRADE)
         assert await count() == {"successes": 1}
         for client in clients:
             client.writer.write(b"GET /slow HTTP/1.1\r\nHost: shop.test\r\n\r\n")
-        await until(lambda: rig.connections["t1"] == 4)
+        await until(lambda: harness.connections["t1"] == 4)
         assert await count() == {"successes": 1}
         clients[0].writer.close()
-        while await count() != {"successes": 1, "unanswered": 3}:  # noqa: ASYNC110 -- the rig has a deadline
+        while await count() != {"successes": 1, "unanswered": 3}:  # noqa: ASYNC110 -- the harness has a deadline
             await asyncio.sleep(0.02)
 
 
-@with_rig()
-async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
+@with_harness()
+async def test_a_wrong_port_is_no_hang(harness: Harness) -> None:
     """That holds even if the clients leave before the proxy has tried again."""
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
-    await rig.assign("web", SHOP, tasks=["t1"])
-    rig._servers["t1"].close()
-    clients = [await rig.connect("shop.test") for _ in range(3)]
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
+    await harness.assign("web", SHOP, tasks=["t1"])
+    harness._servers["t1"].close()
+    clients = [await harness.connect("shop.test") for _ in range(3)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(defaults, "ROUTE_HANG_MS", 0)
         for client in clients:
@@ -156,15 +156,15 @@ async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
     assert (whole.errors + whole.connection_errors, version.unanswered, version.successes) == (3, 0, 0)
 
 
-@with_rig()
-async def test_a_visitor_who_breaks_off_causes_no_errors(rig: Rig) -> None:
+@with_harness()
+async def test_a_visitor_who_breaks_off_causes_no_errors(harness: Harness) -> None:
     """Such a request has no status, like one for which no task accepts a connection."""
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
-    await rig.assign("web", SHOP, tasks=["t1"])
-    client = await rig.connect("shop.test")
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
+    await harness.assign("web", SHOP, tasks=["t1"])
+    client = await harness.connect("shop.test")
     client.writer.write(b"POST / HTTP/1.1\r\nHost: shop.test\r\nContent-Length: 9\r\n\r\n")
-    await until(lambda: rig.connections["t1"])
-    await rig.ask("shop.test/")
+    await until(lambda: harness.connections["t1"])
+    await harness.ask("shop.test/")
     client.writer.close()
     await requests_finish(traffic)
     report = await traffic.report()
@@ -172,34 +172,34 @@ async def test_a_visitor_who_breaks_off_causes_no_errors(rig: Rig) -> None:
     assert [each.errors + each.connection_errors for each in report.counts] == [0, 0]
 
 
-@with_rig()
-async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
+@with_harness()
+async def test_held_requests_and_websockets_are_reported(harness: Harness) -> None:
     """A held request asks for its service at once. Both are in every report until they end."""
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
-    await rig.assign("web", SHOP, idle_after_ms=1000)
-    connection = await rig.connect("shop.test")
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
+    await harness.assign("web", SHOP, idle_after_ms=1000)
+    connection = await harness.connect("shop.test")
     upgrade = asyncio.create_task(connection.ask("/", UPGRADE))
     assert (await traffic.next_held()).service_ids == ["web"]
     assert await reported(traffic) == {(0, 0, 0, 1)}
-    await rig.assign("web", SHOP, tasks=["t1"], idle_after_ms=1000)
+    await harness.assign("web", SHOP, tasks=["t1"], idle_after_ms=1000)
     assert (await upgrade).status == 101
     assert await reported(traffic) == {(0, 0, 0, 1), (1, 1, 0, 1)}
     assert await reported(traffic) == {(0, 0, 0, 1), (1, 0, 0, 1)}
 
 
-@with_rig(backends=2)
-async def test_response_times_are_counted_once_and_without_streams(rig: Rig) -> None:
+@with_harness(backends=2)
+async def test_response_times_are_counted_once_and_without_streams(harness: Harness) -> None:
     """A slow response is in a slow bucket. WebSockets and redirects are in none, and a new route inherits nothing."""
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
     moved = route("www.test", redirect="shop.test")
-    await rig.assign("web", SHOP, moved, tasks=["t1"])
-    slow = asyncio.create_task(rig.ask("shop.test/slow"))
-    await until(lambda: rig.waiting)
+    await harness.assign("web", SHOP, moved, tasks=["t1"])
+    slow = asyncio.create_task(harness.ask("shop.test/slow"))
+    await until(lambda: harness.waiting)
     await asyncio.sleep(0.11)
-    rig.release.set()
+    harness.release.set()
     await slow
-    await rig.ask("www.test/")
-    assert (await rig.ask("shop.test/", UPGRADE)).status == 101
+    await harness.ask("www.test/")
+    assert (await harness.ask("shop.test/", UPGRADE)).status == 101
     await requests_finish(traffic)
     requests, errors, *buckets = (await traffic.take_counts())["web"]
     assert (requests, errors, sum(buckets), sum(buckets[: RESPONSE_BOUNDS_MS.index(250)])) == (2, 0, 1, 0)
@@ -208,19 +208,19 @@ async def test_response_times_are_counted_once_and_without_streams(rig: Rig) -> 
     exported = {each.labels["le"]: each.value for each in histogram.samples if each.labels["host"] == "shop.test"}
     assert (exported["0.1"], exported["+Inf"]) == (0, 1)
 
-    await rig.assign("web", moved)
-    await until(lambda: not rig.targets["web"])
-    await rig.assign("next", route("next.test"), tasks=["t2"])
-    await rig.ask("next.test/")
+    await harness.assign("web", moved)
+    await until(lambda: not harness.targets["web"])
+    await harness.assign("next", route("next.test"), tasks=["t2"])
+    await harness.ask("next.test/")
     await requests_finish(traffic)
     requests, _, *buckets = (await traffic.take_counts())["next"]
     assert (requests, sum(buckets)) == (1, 1)
 
 
-@with_rig()
-async def test_the_access_log(rig: Rig) -> None:
+@with_harness()
+async def test_the_access_log(harness: Harness) -> None:
     """It has no query strings, cannot be forged, and does not outgrow two files."""
-    path = rig.directory.with_name("access.log")
+    path = harness.directory.with_name("access.log")
 
     def logged() -> str:
         try:
@@ -228,15 +228,15 @@ async def test_the_access_log(rig: Rig) -> None:
         except FileNotFoundError:  # it is being rotated
             return ""
 
-    access_log = AccessLog(path, lambda: rig.assigned, file_bytes=1500)
-    rig.ingress.observers.on_access = access_log.add
+    access_log = AccessLog(path, lambda: harness.assigned, file_bytes=1500)
+    harness.ingress.observers.on_access = access_log.add
     writer = asyncio.create_task(access_log.run())
-    rig.assigned.ingress = dispatcher.AssignedIngress(access_log=True)
-    await rig.assign("web", SHOP, tasks=["t1"], name="shop_web")
-    await rig.ask('shop.test/a"},{"b\\%0a?token=secret')
-    await rig.ask("shop.test/", {"Host": 'x" \x1b[2J \x9b'})  # HAProxy 3.0 neither parses nor logs this
-    assert (await rig.ask("shop.test/\x1b[2J")).status == 400  # not HTTP, and not logged
-    await rig.ask("shop.test/", {"Host": "x_y"})
+    harness.assigned.ingress = dispatcher.AssignedIngress(access_log=True)
+    await harness.assign("web", SHOP, tasks=["t1"], name="shop_web")
+    await harness.ask('shop.test/a"},{"b\\%0a?token=secret')
+    await harness.ask("shop.test/", {"Host": 'x" \x1b[2J \x9b'})  # HAProxy 3.0 neither parses nor logs this
+    assert (await harness.ask("shop.test/\x1b[2J")).status == 400  # not HTTP, and not logged
+    await harness.ask("shop.test/", {"Host": "x_y"})
     await until(lambda: '"status": 200' in logged() and '"status": 400' in logged())
     assert all(line.isascii() and line.isprintable() for line in path.read_text().split("\n"))
     records = sorted(map(json.loads, path.read_text().splitlines()), key=lambda record: record["status"])
@@ -253,15 +253,15 @@ async def test_the_access_log(rig: Rig) -> None:
     }
     assert (records[-1]["status"], records[-1]["service"], path.stat().st_mode & 0o777) == (400, "", 0o600)
     for number in range(4):
-        await rig.ask(f"shop.test/{str(number) * 700}")
+        await harness.ask(f"shop.test/{str(number) * 700}")
         await until(lambda text=str(number) * 700: text in logged())
     assert [each.stat().st_size <= 1500 for each in path.parent.glob("access.log*")] == [True, True]
     writer.cancel()
 
 
 @pytest.mark.long
-@with_rig()
-async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> None:
+@with_harness()
+async def test_held_requests_do_not_overrun_a_small_listen_queue(harness: Harness) -> None:
     """Python's and BusyBox's HTTP servers queue fewer than ten connections."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -269,32 +269,32 @@ async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> No
             self.send_response(204)
             self.end_headers()
 
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
-    await rig.assign("web", SHOP)
-    held = [asyncio.create_task(rig.ask("shop.test/")) for _ in range(200)]
-    while await reported(traffic) != {(0, 0, 0, 200)}:  # noqa: ASYNC110 -- the rig has a deadline
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
+    await harness.assign("web", SHOP)
+    held = [asyncio.create_task(harness.ask("shop.test/")) for _ in range(200)]
+    while await reported(traffic) != {(0, 0, 0, 200)}:  # noqa: ASYNC110 -- the harness has a deadline
         await asyncio.sleep(0.05)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        rig._servers["t1"] = cast("asyncio.Server", SimpleNamespace(sockets=[server.socket], close=lambda: None))
-        await rig.assign("web", SHOP, tasks=["t1"])
+        harness._servers["t1"] = cast("asyncio.Server", SimpleNamespace(sockets=[server.socket], close=lambda: None))
+        await harness.assign("web", SHOP, tasks=["t1"])
         statuses = Counter(response.status for response in await asyncio.gather(*held))
         server.shutdown()
     assert statuses == {204: 200}
 
 
-@with_rig()
-async def test_a_task_that_hangs_up_fails_its_requests(rig: Rig) -> None:
+@with_harness()
+async def test_a_task_that_hangs_up_fails_its_requests(harness: Harness) -> None:
     """HAProxy gives no status to such a request on a reused connection, nor in 2.6 to any over HTTP/2."""
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(EOFError):
             await read_head(reader)
 
-    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
-    rig.programs["new"] = hang_up
-    await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
-    statuses = [(await http2(rig, "shop.test"))[0] for _ in range(6)]
+    traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
+    harness.programs["new"] = hang_up
+    await harness.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
+    statuses = [(await http2(harness, "shop.test"))[0] for _ in range(6)]
     await requests_finish(traffic)
     whole, old, new = sorted(await reported(traffic))
     assert old == (1, statuses.count(200), 0, 0)

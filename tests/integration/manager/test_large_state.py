@@ -17,7 +17,7 @@ from orch_proto.types_pb2 import (
     TASK_STATE_FAILED,
 )
 from orch_rpc.errors import InvalidArgument, rpc_errors
-from support.manager.process_rig import attached, with_manager
+from support.manager.process_harness import attached, with_manager
 from support.simulation.wire_agent import ManagerProcess, web_stack
 
 

@@ -14,7 +14,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LogsOptions, RelayInput
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, ObjectKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
-from support.manager.process_rig import attached, with_manager
+from support.manager.process_harness import attached, with_manager
 from support.simulation.wire_agent import ManagerProcess, web_stack
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_rpc.callers import UserRole, act_as
 from orch_rpc.errors import NotFound, PermissionDenied, rpc_errors
-from support.manager.process_rig import attached, with_manager
+from support.manager.process_harness import attached, with_manager
 from support.simulation.wire_agent import ManagerProcess, web_stack
 
 OWNER, OUTSIDER = (act_as("dave", UserRole.DEPLOY, team) for team in ("shop", "blog"))

@@ -16,7 +16,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Stack
 from orch_rpc.callers import LOGIN_KEY, UserRole, act_as
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
-from support.manager.process_rig import attached, with_manager
+from support.manager.process_harness import attached, with_manager
 from support.simulation.wire_agent import ManagerProcess
 
 OWNER = act_as("dave", UserRole.DEPLOY, "shop")

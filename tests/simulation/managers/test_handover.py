@@ -14,7 +14,7 @@ from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, StackSpec
 from support.simulation.cluster import service
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     FIRST,
     GLOBAL,
     LARGE,

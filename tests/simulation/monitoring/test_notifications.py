@@ -13,7 +13,7 @@ from orch_proto.objects_pb2 import Notifications
 from orch_proto.types_pb2 import OBJECT_KIND_NOTIFICATIONS
 from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound
 from orch_rpc.method_access import method_named
-from support.simulation.notification_rig import BAD, GOOD, outside_of_cluster
+from support.simulation.notification_harness import BAD, GOOD, outside_of_cluster
 from support.simulation.virtual_time import run
 
 

@@ -12,8 +12,8 @@ from orch_manager.state import task_states
 from orch_manager.state.census import Census
 from orch_proto.types_pb2 import RestartCondition
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.container_rig import run, set_state
-from support.simulation.volume_rig import database, deploy, simulated
+from support.simulation.container_harness import run, set_state
+from support.simulation.volume_harness import database, deploy, simulated
 
 
 def replicas(cluster: SimulatedCluster, name: str) -> tuple[float, ...]:

@@ -17,7 +17,7 @@ from orch_proto.types_pb2 import (
 )
 from support.simulation.cluster import service, stack
 from support.simulation.reports import keys_during, problems
-from support.simulation.shop_rig import deployed
+from support.simulation.shop_harness import deployed
 from support.simulation.virtual_time import run
 
 

@@ -3,7 +3,7 @@
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from support.simulation.cluster import service, stack
-from support.simulation.shop_rig import deployed
+from support.simulation.shop_harness import deployed
 from support.simulation.virtual_time import run
 
 

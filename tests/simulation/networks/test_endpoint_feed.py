@@ -22,7 +22,7 @@ from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, ServiceEndpoin
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Service, Task
 from orch_rpc.batching import by_size
 from support.followers import describe
-from support.simulation.feed_rig import Reader, Rig, attached, network, node_id_of, service, task
+from support.simulation.feed_harness import Harness, Reader, attached, network, node_id_of, service, task
 from support.simulation.virtual_time import run
 
 NETWORKS = ((), ("a",), ("b",), ("a", "b"), ("secret",))
@@ -37,12 +37,12 @@ def toggle(items: Any, **fields: Any) -> None:
         items.add(**fields)
 
 
-async def change_service(rig: Rig, step: str, name: str, pick: int) -> None:
-    joined, edit = NETWORKS[pick % len(NETWORKS)], partial(rig.edit, Service, name)
-    if (stored := rig.store.get(Service, name)) is None:
-        await rig.create(service(name, *joined))
+async def change_service(harness: Harness, step: str, name: str, pick: int) -> None:
+    joined, edit = NETWORKS[pick % len(NETWORKS)], partial(harness.edit, Service, name)
+    if (stored := harness.store.get(Service, name)) is None:
+        await harness.create(service(name, *joined))
     elif step == "start":
-        await rig.create(task(stored, rig.store.index, node_id_of(pick % 3)))
+        await harness.create(task(stored, harness.store.index, node_id_of(pick % 3)))
     elif step == "networks":
         await edit(lambda item: item.spec.task.CopyFrom(service(name, *joined).spec.task))
     elif step == "publish":
@@ -52,11 +52,11 @@ async def change_service(rig: Rig, step: str, name: str, pick: int) -> None:
     elif step == "rename":
         await edit(lambda item: setattr(item.spec.annotations, "name", f"{name}{pick}"))
     else:
-        await rig.store.update(lambda transaction: transaction.delete(Service, name), reason="test")
+        await harness.store.update(lambda transaction: transaction.delete(Service, name), reason="test")
 
 
-async def change_task(rig: Rig, step: str, chosen: Task, pick: int) -> None:
-    edit = partial(rig.edit, Task, chosen.id)
+async def change_task(harness: Harness, step: str, chosen: Task, pick: int) -> None:
+    edit = partial(harness.edit, Task, chosen.id)
     if step == "advance":
         await edit(lambda item: setattr(item.status.health, "state", pick % 4))
         await edit(lambda item: setattr(item.status, "state", task_states.FAILED) if pick > 8 else None)
@@ -65,30 +65,30 @@ async def change_task(rig: Rig, step: str, chosen: Task, pick: int) -> None:
     elif step == "address":
         await edit(lambda item: [each.addresses.insert(0, f"10.0.9.{pick}/16") for each in item.networks])
     else:
-        await rig.store.update(lambda transaction: transaction.delete(Task, chosen.id), reason="test")
+        await harness.store.update(lambda transaction: transaction.delete(Task, chosen.id), reason="test")
 
 
-async def perform(rig: Rig, step: str, number: int, pick: int) -> None:
-    node, tasks = rig.node(number), rig.store.all(Task)
+async def perform(harness: Harness, step: str, number: int, pick: int) -> None:
+    node, tasks = harness.node(number), harness.store.all(Task)
     if step in ("start", "networks", "publish", "route", "rename", "remove"):
-        await change_service(rig, step, f"web{number}", pick)
+        await change_service(harness, step, f"web{number}", pick)
     elif step in ("advance", "stop", "delete", "address") and tasks:
-        await change_task(rig, step, tasks[(pick + number) % len(tasks)], pick)
+        await change_task(harness, step, tasks[(pick + number) % len(tasks)], pick)
     elif step == "key":
         moved = {"data_path_key": bytes([pick]), "data_path_address": f"192.0.{pick % 2}.{number}"}
-        await rig.edit(Node, node.node_id, lambda item: item.MergeFrom(Node(description=moved)))
+        await harness.edit(Node, node.node_id, lambda item: item.MergeFrom(Node(description=moved)))
     elif step == "down":
         node.detach()
-        await rig.edit(Node, node.node_id, lambda item: setattr(item.status, "state", NODE_STATE_DOWN))
+        await harness.edit(Node, node.node_id, lambda item: setattr(item.status, "state", NODE_STATE_DOWN))
     elif step == "ingress":
         config = Cluster(spec={"ingress": {"constraints": [f"node.hostname == host{number}"]}}).spec.ingress
-        await rig.edit(Cluster, "cluster", lambda item: item.spec.ingress.CopyFrom(config))
+        await harness.edit(Cluster, "cluster", lambda item: item.spec.ingress.CopyFrom(config))
     elif step == "overflow":
-        rig.store._feed.resync(rig.store.index)
+        harness.store._feed.resync(harness.store.index)
     elif step in ("pause", "resume", "detach"):
         {"pause": node.is_reading.clear, "resume": node.is_reading.set, "detach": node.detach}[step]()
     else:
-        await {"attach": node.attach, "term": rig.new_term}.get(step, partial(asyncio.sleep, 0.5))()
+        await {"attach": node.attach, "term": harness.new_term}.get(step, partial(asyncio.sleep, 0.5))()
 
 
 def rows_in(item: ServiceEndpoints) -> dict[tuple[str, str], object]:
@@ -120,9 +120,9 @@ class Mirror:
         assert self.peers == assigned.peers
 
 
-def check(rig: Rig, node: Reader) -> None:
+def check(harness: Harness, node: Reader) -> None:
     """Compares what a node has with what it should have, and nothing else."""
-    store, assigned = rig.store, node.agent.assigned
+    store, assigned = harness.store, node.agent.assigned
     live = [each for each in store.all(Task) if not task_states.is_terminal(each)]
     own = {joined.network_id for each in live if each.node_id == node.node_id for joined in each.networks}
     expected = {
@@ -163,30 +163,30 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
         secret, web = network("secret"), service("web0", "a")
         secret.spec.encrypted = True
         tasks = [task(web, 200 + number, node_id_of(number % 2)) for number in range(3)]
-        async with attached(3, network("a"), network("b"), secret, web, service("web1", "b"), *tasks) as rig:
-            for node in rig.nodes.values():
+        async with attached(3, network("a"), network("b"), secret, web, service("web1", "b"), *tasks) as harness:
+            for node in harness.nodes.values():
                 Mirror(node)
             for step in steps:
-                await perform(rig, *step)
-            for node in rig.nodes.values():
+                await perform(harness, *step)
+            for node in harness.nodes.values():
                 node.is_reading.set()
-            await rig.settle()
-            for node in (node for node in rig.nodes.values() if node.sender):
-                check(rig, node)
-            await asyncio.gather(*(node.attach() for node in rig.nodes.values() if not node.sender))
-            await rig.settle()
-            for node in rig.nodes.values():
-                check(rig, node)
-            await rig.new_term()
-            await asyncio.gather(*(node.attach() for node in rig.nodes.values()))
-            await rig.settle()
-            for each in rig.store.all(Task)[::2]:  # by the handles that the new leader has given them
-                await change_task(rig, "stop", each, 0)
-            await rig.settle()
-            for node in rig.nodes.values():
-                check(rig, node)
-            used = {rig.registry.distributor.feed.topic_of(item.id) for item in rig.store.all(Service)} - {None}
-            assert set(rig.registry.distributor.feed._topics.values()) == used
+            await harness.settle()
+            for node in (node for node in harness.nodes.values() if node.sender):
+                check(harness, node)
+            await asyncio.gather(*(node.attach() for node in harness.nodes.values() if not node.sender))
+            await harness.settle()
+            for node in harness.nodes.values():
+                check(harness, node)
+            await harness.new_term()
+            await asyncio.gather(*(node.attach() for node in harness.nodes.values()))
+            await harness.settle()
+            for each in harness.store.all(Task)[::2]:  # by the handles that the new leader has given them
+                await change_task(harness, "stop", each, 0)
+            await harness.settle()
+            for node in harness.nodes.values():
+                check(harness, node)
+            used = {harness.registry.distributor.feed.topic_of(item.id) for item in harness.store.all(Service)} - {None}
+            assert set(harness.registry.distributor.feed._topics.values()) == used
 
     with pytest.MonkeyPatch.context() as patch:
         if is_cramped:
@@ -204,23 +204,23 @@ def test_a_new_leader_does_not_send_the_endpoints_again() -> None:
 
     async def scenario() -> None:
         web = service("web0", "a")
-        async with attached(3, network("a"), web) as rig:
+        async with attached(3, network("a"), web) as harness:
             tasks = [task(web, number, node_id_of(number % 3)) for number in range(200, 0, -1)]
             for each in tasks:
-                await rig.create(each)
+                await harness.create(each)
                 await asyncio.sleep(0.1)
-            await rig.new_term()
-            early, late, restarted = rig.nodes.values()
+            await harness.new_term()
+            early, late, restarted = harness.nodes.values()
             restarted.agent = Assignments()
-            for node, changed in zip(rig.nodes.values(), tasks, strict=False):
+            for node, changed in zip(harness.nodes.values(), tasks, strict=False):
                 node.received.clear()
                 await node.attach()
                 await asyncio.sleep(1)
-                await change_task(rig, "stop", changed, 0)
+                await change_task(harness, "stop", changed, 0)
                 await asyncio.sleep(1)
             assert max(frame_bytes(early), frame_bytes(late)) < frame_bytes(restarted) / 2
-            for node in rig.nodes.values():
-                check(rig, node)
+            for node in harness.nodes.values():
+                check(harness, node)
 
     run(scenario())
 

@@ -9,7 +9,7 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from support.followers import describe
 from support.simulation.cluster import service, stack
-from support.simulation.shop_rig import Cluster, deployed
+from support.simulation.shop_harness import Cluster, deployed
 from support.simulation.virtual_time import run
 
 

@@ -9,7 +9,7 @@ import pytest
 from orch_manager.dispatcher.session import AgentSession
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.volume_rig import simulated
+from support.simulation.volume_harness import simulated
 
 ORIGINAL, OTHER = "192.0.2.1", "192.0.2.2"
 

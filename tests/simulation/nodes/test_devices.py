@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import (
     UpdateOrder,
 )
 from support.simulation.cluster import service
-from support.simulation.job_rig import JobCluster
+from support.simulation.job_harness import JobCluster
 from support.simulation.virtual_time import run
 
 

@@ -23,10 +23,10 @@ from orch_proto.objects_pb2 import Node, NodeDescription, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY, Device, DeviceRequest
 from orch_rpc.errors import FailedPrecondition
-from support.simulation import feed_rig
+from support.simulation import feed_harness
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.costs import assert_no_growth, lines_run
-from support.simulation.pod_rig import PodCluster, member
+from support.simulation.pod_harness import PodCluster, member
 from support.simulation.virtual_time import LoopClock, run
 
 EARLIEST = -(2**63)
@@ -177,8 +177,8 @@ def test_replacement_needs_an_ascii_id() -> None:
     run(scenario())
 
 
-WEB = feed_rig.service("web", "front", is_published=True)
-FRONT = feed_rig.network("front")
+WEB = feed_harness.service("web", "front", is_published=True)
+FRONT = feed_harness.network("front")
 KEY = b"k" * 32
 
 
@@ -197,12 +197,12 @@ def test_a_worker_cannot_spoil_the_table_of_peers(address: str, key: bytes) -> N
     """The network process refuses a table with one bad entry, and WireGuard has one address for each key."""
 
     async def scenario() -> None:
-        async with feed_rig.attached(3, FRONT, WEB) as rig:
+        async with feed_harness.attached(3, FRONT, WEB) as harness:
             for number, where, given in ((1, "192.0.2.2", KEY), (0, address, key)):
                 description = NodeDescription(data_path_address=where, data_path_key=given)
-                await rig.registry.describe(rig.node(number).session, description)
-            await rig.settle()
-            peers = rig.node(2).agent.assigned.peers
+                await harness.registry.describe(harness.node(number).session, description)
+            await harness.settle()
+            peers = harness.node(2).agent.assigned.peers
             usable = {each: peers[each] for each in peers if is_peer_address(each, LocalNode("", "192.0.2.3"))}
             assert all(read_peer({"node": each, "key": usable[each].hex()}) for each in usable)
             assert usable.pop("192.0.2.2") == KEY
@@ -215,16 +215,16 @@ def test_a_worker_cannot_confuse_its_task_with_its_node() -> None:
     """It chooses both the ID of a replacement and its own address."""
 
     async def scenario() -> None:
-        async with feed_rig.attached(2, FRONT, WEB) as rig:
-            worker, forged = rig.node(0), feed_rig.task(WEB, 1, feed_rig.node_id_of(0))
-            await rig.registry.describe(worker.session, NodeDescription(data_path_address=FRONT.id))
+        async with feed_harness.attached(2, FRONT, WEB) as harness:
+            worker, forged = harness.node(0), feed_harness.task(WEB, 1, feed_harness.node_id_of(0))
+            await harness.registry.describe(worker.session, NodeDescription(data_path_address=FRONT.id))
             forged.id = worker.node_id
-            await rig.create(forged)
-            await rig.settle()
-            assert rig.node(1).agent.assigned.services[WEB.id].networks[0].endpoints
-            await rig.edit(Task, forged.id, lambda task: setattr(task.status, "state", task_states.FAILED))
-            await rig.settle()
-            assert not rig.node(1).agent.assigned.services[WEB.id].networks[0].endpoints
+            await harness.create(forged)
+            await harness.settle()
+            assert harness.node(1).agent.assigned.services[WEB.id].networks[0].endpoints
+            await harness.edit(Task, forged.id, lambda task: setattr(task.status, "state", task_states.FAILED))
+            await harness.settle()
+            assert not harness.node(1).agent.assigned.services[WEB.id].networks[0].endpoints
 
     run(scenario())
 
@@ -233,8 +233,8 @@ def test_a_removed_worker_cannot_keep_its_session_by_not_reading() -> None:
     """It could go on reporting, and every drain would wait for it."""
 
     async def scenario() -> None:
-        async with feed_rig.attached(1) as rig:
-            worker = rig.node(0)
+        async with feed_harness.attached(1) as harness:
+            worker = harness.node(0)
             worker.sender.cancel()  # type: ignore[union-attr]  # it is attached
 
             async def read() -> None:
@@ -244,7 +244,7 @@ def test_a_removed_worker_cannot_keep_its_session_by_not_reading() -> None:
             vars(worker).update(read=read, locate=lambda: None)
             serving = asyncio.create_task(worker.stream.run("cluster", "1"))
             await asyncio.sleep(1)
-            await rig.store.update(lambda transaction: transaction.delete(Node, worker.node_id), reason="test")
+            await harness.store.update(lambda transaction: transaction.delete(Node, worker.node_id), reason="test")
             await asyncio.sleep(10)
             worker.sender = None
             assert not serving.cancel()
@@ -257,16 +257,16 @@ def test_flapping_health_does_not_cut_the_pauses_between_broadcasts(monkeypatch:
     """Without them, one worker could keep the leader broadcasting for half of its time."""
 
     async def scenario() -> None:
-        task, urgent = feed_rig.task(WEB, 1, feed_rig.node_id_of(0)), list[bool]()
-        async with feed_rig.attached(2, FRONT, WEB, copy.deepcopy(task)) as rig:
-            broadcaster = rig.registry.distributor.broadcaster
+        task, urgent = feed_harness.task(WEB, 1, feed_harness.node_id_of(0)), list[bool]()
+        async with feed_harness.attached(2, FRONT, WEB, copy.deepcopy(task)) as harness:
+            broadcaster = harness.registry.distributor.broadcaster
             monkeypatch.setattr(broadcaster, "request", lambda *_, is_urgent=0: urgent.append(is_urgent))
             for state in (HEALTH_STATE_UNHEALTHY, HEALTH_STATE_HEALTHY) * 40:
                 task.status.health.state = state
-                await rig.edit(Task, task.id, lambda stored: stored.status.CopyFrom(task.status))
+                await harness.edit(Task, task.id, lambda stored: stored.status.CopyFrom(task.status))
                 await asyncio.sleep(0.05)
             assert 0 < (count := sum(urgent)) < 10
-            await rig.edit(Task, task.id, lambda stored: setattr(stored, "desired_state", task_states.SHUTDOWN))
+            await harness.edit(Task, task.id, lambda stored: setattr(stored, "desired_state", task_states.SHUTDOWN))
             await asyncio.sleep(0.05)
             assert sum(urgent) == count + 1
 

@@ -16,7 +16,7 @@ from orch_proto import defaults
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, RelayCall, RelayOutput
 from support.simulation.agents import SimulatedAgent
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import running_cluster
+from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
 
 IMAGE = "sha256:" + "a" * 64

@@ -18,7 +18,7 @@ from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import Platform
 from support.simulation.agents import SimulatedAgent
-from support.simulation.shop_rig import Cluster, edit, roll_back, shop, spread, web_tasks
+from support.simulation.shop_harness import Cluster, edit, roll_back, shop, spread, web_tasks
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow

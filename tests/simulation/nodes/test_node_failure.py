@@ -16,7 +16,7 @@ from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import RestartCondition
 from support.followers import describe
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import DOWN_S, ids, is_down, node, running_cluster
+from support.simulation.node_harness import DOWN_S, ids, is_down, node, running_cluster
 from support.simulation.virtual_time import run
 
 DOWN_AFTER_ELECTION_S = defaults.HEARTBEAT_PERIOD_MS * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000

@@ -25,10 +25,10 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_PAU
 from orch_rpc.authorization import calling_as
 from orch_rpc.errors import NotFound, OrchError
 from support.simulation.cluster import service, stack
-from support.simulation.pod_rig import member
+from support.simulation.pod_harness import member
 from support.simulation.random_events import random_event, set_drained
-from support.simulation.shop_rig import START_FIRST, V2, VOLUME, Cluster, History, shop, spread, web_tasks
-from support.simulation.team_rig import DEPLOYER
+from support.simulation.shop_harness import START_FIRST, V2, VOLUME, Cluster, History, shop, spread, web_tasks
+from support.simulation.team_harness import DEPLOYER
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import DOWN_S, ids, is_down, running_cluster
+from support.simulation.node_harness import DOWN_S, ids, is_down, running_cluster
 from support.simulation.virtual_time import run
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases import operations as ops
 from support.simulation.releases.stacks import File, Shape
 from support.simulation.releases.world import World

@@ -26,10 +26,10 @@ from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from support.followers import describe
 from support.simulation.agents import SimulatedAgent
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 - a fixture
 from support.simulation.cluster import service
 from support.simulation.random_events import set_drained
-from support.simulation.shop_rig import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, Cluster, deployed, request, shop
+from support.simulation.shop_harness import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, Cluster, deployed, request, shop
 from support.simulation.virtual_time import run
 from support.tiers import sampled_in_ci
 

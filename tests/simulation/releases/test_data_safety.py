@@ -15,7 +15,7 @@ from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from support.simulation.cluster import service, stack
-from support.simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, request, roll_back
+from support.simulation.shop_harness import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, request, roll_back
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, Place
 from orch_proto.objects_pb2 import Config, Network, Secret, Task
 from orch_rpc.errors import FailedPrecondition, OrchError
 from support.simulation.cluster import MIB, service, stack
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     FIRST,
     GLOBAL,
     JOB,

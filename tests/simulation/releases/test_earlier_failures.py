@@ -8,8 +8,8 @@ from google.protobuf import text_format
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_SUCCEEDED, Service, Task
 from support.simulation.cluster import stack
-from support.simulation.pod_rig import member
-from support.simulation.shop_rig import BROKEN, GLOBAL, JOB, deployed, programs, shop, web_tasks
+from support.simulation.pod_harness import member
+from support.simulation.shop_harness import BROKEN, GLOBAL, JOB, deployed, programs, shop, web_tasks
 from support.simulation.virtual_time import run
 
 SLOW = "task {restart {delay_ms: 60000}}"

@@ -17,10 +17,10 @@ from orch_model.services.canary import awaits_promotion
 from orch_proto import objects_pb2 as objects
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
-from support.simulation.idle_rig import HOST, PERIOD_S, ROUTE
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 - a fixture
+from support.simulation.idle_harness import HOST, PERIOD_S, ROUTE
 from support.simulation.reports import problems
-from support.simulation.shop_rig import ROLL_BACK, Cluster, deployed, request, shop, web_tasks
+from support.simulation.shop_harness import ROLL_BACK, Cluster, deployed, request, shop, web_tasks
 from support.simulation.virtual_time import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the stable revision keeps serving")]

@@ -18,7 +18,7 @@ from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases import operations as ops
 from support.simulation.releases.nodes import ProgramNode
 from support.simulation.releases.player import play

@@ -12,10 +12,10 @@ from orch._convergence.wait import last_progress
 from orch_cli.output.publishing import publishing_lines
 from orch_cli.output.tasks import task_rows
 from orch_proto.objects_pb2 import Service, Task
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases.operations import TIMEOUT_S, Deploy
 from support.simulation.releases.player import play
-from support.simulation.releases.pod_rig import Pods, simulated, web
+from support.simulation.releases.pod_harness import Pods, simulated, web
 from support.simulation.releases.stacks import HOST, Shape
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]

@@ -12,7 +12,7 @@ from orch_proto import options_pb2 as options
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest
 from orch_proto.specs_pb2 import StackSpec
 from support.simulation.cluster import MIB, service
-from support.simulation.shop_rig import FIRST, JOB, LABEL, V2, deployed, environment, roll_back, shop, web_tasks
+from support.simulation.shop_harness import FIRST, JOB, LABEL, V2, deployed, environment, roll_back, shop, web_tasks
 from support.simulation.virtual_time import run
 
 

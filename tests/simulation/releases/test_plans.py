@@ -17,7 +17,7 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRA
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     GLOBAL,
     LARGE,
     ONE_PER_NODE,

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from support.simulation.client_rig import virtual_clocks  # noqa: F401
-from support.simulation.releases.pod_rig import CANARY, CHECKED, Pods, entry, side, simulated, web
+from support.simulation.client_harness import virtual_clocks  # noqa: F401
+from support.simulation.releases.pod_harness import CANARY, CHECKED, Pods, entry, side, simulated, web
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]
 

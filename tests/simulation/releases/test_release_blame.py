@@ -10,11 +10,11 @@ from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, RESTART_CONDITION_NONE
-from support.simulation.client_rig import client
+from support.simulation.client_harness import client
 from support.simulation.cluster import service, stack
-from support.simulation.pod_rig import member
+from support.simulation.pod_harness import member
 from support.simulation.reports import problems
-from support.simulation.shop_rig import deployed
+from support.simulation.shop_harness import deployed
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases.machine import Releases
 from support.simulation.releases.player import play
 from support.simulation.releases.scripts import SCRIPTS

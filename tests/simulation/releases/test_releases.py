@@ -8,7 +8,7 @@ import pytest
 
 from orch_proto import types_pb2 as types
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     BROKEN,
     LABEL,
     NOWHERE,

@@ -9,11 +9,11 @@ import pytest
 from orch_model.status.problem import Repair, RepairKind
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.client_rig import client
+from support.simulation.client_harness import client
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.node_rig import DOWN_S
+from support.simulation.node_harness import DOWN_S
 from support.simulation.reports import problems
-from support.simulation.volume_rig import places, simulated
+from support.simulation.volume_harness import places, simulated
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases.operations import (
     Deploy,
     Drain,

@@ -13,12 +13,12 @@ from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Secret, Service, Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_PAUSED, UpdateConfig
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401
 from support.simulation.cluster import service
 from support.simulation.releases.operations import Deploy
 from support.simulation.releases.stacks import Shape
 from support.simulation.releases.world import World
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     BROKEN,
     JOB,
     LARGE,

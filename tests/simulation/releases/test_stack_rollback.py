@@ -26,7 +26,7 @@ from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound
 from support.simulation.cluster import service
 from support.simulation.reports import problems
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     BROKEN,
     LABEL,
     ROLL_BACK,

@@ -11,12 +11,12 @@ import orch
 from orch_docker.service_to_docker import service_document
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import RUN_OUTCOME_SKIPPED, Cluster, Service, Task
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases import operations as ops
 from support.simulation.releases.operations import Deploy, Maintain
 from support.simulation.releases.oracle import Story
 from support.simulation.releases.player import play
-from support.simulation.releases.pod_rig import Pods, simulated, web
+from support.simulation.releases.pod_harness import Pods, simulated, web
 from support.simulation.releases.stacks import Shape, load
 from support.simulation.releases.world import World
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from support.simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RestoreNodes
 from support.simulation.releases.player import play
-from support.simulation.releases.pod_rig import Entry, Pods, entry, side, simulated, web
+from support.simulation.releases.pod_harness import Entry, Pods, entry, side, simulated, web
 from support.simulation.releases.stacks import Shape
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_clocks")]

@@ -10,7 +10,7 @@ from orch._convergence.evaluation import evaluate_service
 from orch._convergence.progress import ServiceConvergence
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
-from support.simulation.shop_rig import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
+from support.simulation.shop_harness import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
 from support.simulation.virtual_time import run
 
 CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE progress_deadline_ms: 3000}"

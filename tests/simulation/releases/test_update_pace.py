@@ -10,12 +10,12 @@ import orch
 from orch._convergence.wait import last_progress
 from orch_manager.state import task_states
 from orch_proto import types_pb2 as types
-from support.simulation.client_rig import (
+from support.simulation.client_harness import (
     client,
     virtual_clocks,  # noqa: F401 -- a fixture
 )
 from support.simulation.cluster import service
-from support.simulation.shop_rig import (
+from support.simulation.shop_harness import (
     GLOBAL,
     LABEL,
     LARGE,

@@ -14,11 +14,11 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_proto.specs_pb2 import ServiceSpec
-from support.simulation.client_rig import (
+from support.simulation.client_harness import (
     client,
     virtual_clocks,  # noqa: F401 -- a fixture
 )
-from support.simulation.shop_rig import BROKEN, GLOBAL, NOWHERE, V2, Cluster, deployed, shop, web_tasks
+from support.simulation.shop_harness import BROKEN, GLOBAL, NOWHERE, V2, Cluster, deployed, shop, web_tasks
 from support.simulation.virtual_time import LoopClock, run
 
 pytestmark = pytest.mark.slow

@@ -16,14 +16,14 @@ from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
-from support.simulation.client_rig import (
+from support.simulation.client_harness import (
     client,
     listed,
     virtual_clocks,  # noqa: F401 -- a fixture
 )
 from support.simulation.cluster import service, stack
-from support.simulation.pod_rig import member
-from support.simulation.shop_rig import (
+from support.simulation.pod_harness import member
+from support.simulation.shop_harness import (
     FIRST,
     GLOBAL,
     JOB,

@@ -28,7 +28,7 @@ from orch_proto.objects_pb2 import (
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc import certificates
 from orch_rpc.errors import OutOfDate
-from support.simulation.certificate_rig import DAY_S, DIRECTORY, HOST, HOUR_S, World, routed, simulated
+from support.simulation.certificate_harness import DAY_S, DIRECTORY, HOST, HOUR_S, World, routed, simulated
 
 WRONG_DNS = Outcome(error="the CA could not connect", is_opened=True, is_unvalidated=True)
 

@@ -12,7 +12,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, CERTIFICATE_SOURCE_LOCAL
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.certificate_rig import DAY_S, World, routed, simulated
+from support.simulation.certificate_harness import DAY_S, World, routed, simulated
 
 WILDCARD = "*.shop.example.com"
 

@@ -11,7 +11,7 @@ from orch_model.ingress.guards import assigned_guards, assigned_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack
-from support.simulation.route_rig import World, simulated, web
+from support.simulation.route_harness import World, simulated, web
 
 pytestmark = pytest.mark.slow
 

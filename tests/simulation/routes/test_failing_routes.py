@@ -13,11 +13,11 @@ from orch_model.status.diagnosis import known_route_problems
 from orch_model.status.problem import Severity
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import NotificationRecord, Task
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 - a fixture
 from support.simulation.cluster import service
-from support.simulation.idle_rig import PERIOD_S, ROUTE, Routed, simulate
+from support.simulation.idle_harness import PERIOD_S, ROUTE, Routed, simulate
 from support.simulation.reports import problems, snapshot, story
-from support.simulation.shop_rig import request, shop
+from support.simulation.shop_harness import request, shop
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the status is true")]
 

@@ -10,7 +10,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.ingress.guards import assigned_routes
 from orch_proto import defaults
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
-from support.simulation.route_rig import READER, World, simulated, web
+from support.simulation.route_harness import READER, World, simulated, web
 
 pytestmark = pytest.mark.slow
 

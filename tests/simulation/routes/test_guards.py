@@ -24,7 +24,7 @@ from orch_proto.objects_pb2 import HostGuard, Secret, Service
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from support.simulation.reports import problems, snapshot
-from support.simulation.route_rig import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
+from support.simulation.route_harness import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("access rules fail closed")]
 

@@ -23,7 +23,7 @@ from orch_proto.objects_pb2 import Secret, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, PermissionDenied
-from support.simulation.route_rig import DAY_S, EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
+from support.simulation.route_harness import DAY_S, EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest
 from orch_rpc.errors import OrchError
 from support.compose.loading import load
-from support.simulation.route_rig import EVIL, SHOP, World, pem, simulated, web
+from support.simulation.route_harness import EVIL, SHOP, World, pem, simulated, web
 
 STACK = """services:
   web:

@@ -10,7 +10,7 @@ import pytest
 
 from orch_proto.objects_pb2 import Service, Task
 from support.simulation.cluster import service, stack
-from support.simulation.node_rig import running_cluster
+from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.guarantee("nothing grows with time")

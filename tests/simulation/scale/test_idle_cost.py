@@ -20,7 +20,7 @@ from orch_proto.node_pb2 import LogsOptions, RelayCall, RelayOutput
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
 from orch_support.cancellation import TaskGroup
-from support.agent.worker_rig import ScriptedNode, assigned, make_node
+from support.agent.worker_harness import ScriptedNode, assigned, make_node
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.virtual_time import run
 from support.timers import Timers

@@ -9,8 +9,8 @@ from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Notification
 from orch_support.memory import _resident_pages
 from support.process_state import in_child
-from support.simulation.idle_rig import HOST, Routed, simulate
-from support.simulation.notification_rig import BAD, outside_of_cluster
+from support.simulation.idle_harness import HOST, Routed, simulate
+from support.simulation.notification_harness import BAD, outside_of_cluster
 from support.simulation.virtual_time import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("nothing grows with time")]

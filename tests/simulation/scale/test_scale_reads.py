@@ -25,7 +25,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import WatchRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, Service, Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TASK_STATE_FAILED, TaskState
-from support.simulation.client_rig import _Control
+from support.simulation.client_harness import _Control
 from support.simulation.costs import assert_no_growth, lines_run
 from support.simulation.filled_store import REPLICAS, fill, id_of
 from support.simulation.memory_engine import MemoryEngine, SharedLog

@@ -26,11 +26,11 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import InvalidArgument, OrchError, PolicyRefusal
-from support.simulation.idle_rig import HOST, PERIOD_S, ROUTE
-from support.simulation.pod_rig import member
+from support.simulation.idle_harness import HOST, PERIOD_S, ROUTE
+from support.simulation.pod_harness import member
 from support.simulation.random_events import set_drained
 from support.simulation.reports import problems, story
-from support.simulation.shop_rig import ONE_PER_NODE, V2, Cluster, roll_back, shop
+from support.simulation.shop_harness import ONE_PER_NODE, V2, Cluster, roll_back, shop
 from support.simulation.virtual_time import run
 from support.tiers import sampled_in_ci
 

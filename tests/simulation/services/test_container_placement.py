@@ -14,8 +14,8 @@ from orch_proto.objects_pb2 import Node, RemovedContainers, Task
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.container_rig import run, set_state
-from support.simulation.volume_rig import simulated, tasks
+from support.simulation.container_harness import run, set_state
+from support.simulation.volume_harness import simulated, tasks
 
 
 @simulated

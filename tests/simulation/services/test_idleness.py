@@ -25,11 +25,11 @@ from orch_proto.types_pb2 import CANARY_STAGE_WAITING
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
 from orch_rpc.errors import FailedPrecondition, NotFound
-from support.simulation.client_rig import client, listed, virtual_clocks  # noqa: F401 -- an automatic fixture
+from support.simulation.client_harness import client, listed, virtual_clocks  # noqa: F401 -- an automatic fixture
 from support.simulation.cluster import service
-from support.simulation.idle_rig import ASLEEP_S, HOST, IDLE_S, PERIOD_S, ROUTE, Routed, simulate, sleepy
+from support.simulation.idle_harness import ASLEEP_S, HOST, IDLE_S, PERIOD_S, ROUTE, Routed, simulate, sleepy
 from support.simulation.reports import keys_during, read
-from support.simulation.shop_rig import V2, request, shop
+from support.simulation.shop_harness import V2, request, shop
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 from support.simulation.agents import SimulatedAgent
 from support.simulation.cluster import stack
-from support.simulation.job_rig import JobCluster, job
+from support.simulation.job_harness import JobCluster, job
 from support.simulation.virtual_time import run
 
 

@@ -13,7 +13,7 @@ from orch_proto.objects_pb2 import Cluster, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, RESTART_CONDITION_NONE
 from support.simulation.cluster import service, stack
-from support.simulation.job_rig import JobCluster, job
+from support.simulation.job_harness import JobCluster, job
 from support.simulation.virtual_time import run
 
 

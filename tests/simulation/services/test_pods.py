@@ -20,8 +20,8 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRA
 from orch_rpc.callers import LOCAL
 from orch_rpc.errors import FailedPrecondition, OrchError
 from support.simulation.cluster import stack
-from support.simulation.pod_rig import PodCluster, member, simulate, simulated
-from support.simulation.team_rig import SERVICE
+from support.simulation.pod_harness import PodCluster, member, simulate, simulated
+from support.simulation.team_harness import SERVICE
 
 pytestmark = pytest.mark.slow
 

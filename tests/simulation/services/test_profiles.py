@@ -4,11 +4,11 @@ import io
 
 import orch
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE
-from support.simulation.client_rig import (
+from support.simulation.client_harness import (
     client,
     virtual_clocks,  # noqa: F401 -- an automatic fixture
 )
-from support.simulation.shop_rig import deployed
+from support.simulation.shop_harness import deployed
 from support.simulation.virtual_time import run
 
 STACK = b"""

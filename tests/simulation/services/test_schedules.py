@@ -27,8 +27,8 @@ from orch_proto.types_pb2 import (
 )
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from support.simulation.cluster import service
-from support.simulation.job_rig import JobCluster, job
-from support.simulation.notification_rig import GOOD, Outside
+from support.simulation.job_harness import JobCluster, job
+from support.simulation.notification_harness import GOOD, Outside
 from support.simulation.reports import read, snapshot
 from support.simulation.virtual_time import run
 

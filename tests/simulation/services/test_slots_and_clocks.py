@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
 from orch_rpc.errors import OrchError
 from support.simulation import bare_loops
-from support.simulation.shop_rig import FIRST, GLOBAL, V2, Cluster, deployed, programs, request, shop
+from support.simulation.shop_harness import FIRST, GLOBAL, V2, Cluster, deployed, programs, request, shop
 from support.simulation.virtual_time import LoopClock, run
 
 pytestmark = pytest.mark.slow

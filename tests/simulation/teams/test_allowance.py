@@ -18,7 +18,7 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, PolicyRefusal
 from support.simulation.cluster import service, stack
-from support.simulation.team_rig import DEPLOYER, TeamCluster, with_teams
+from support.simulation.team_harness import DEPLOYER, TeamCluster, with_teams
 
 #: What a refusal names, and the settings of a container that cause it, in protobuf's text format.
 CONTAINERS = {

@@ -15,8 +15,8 @@ from orch_rpc.callers import LOCAL
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from support.simulation.cluster import stack
 from support.simulation.costs import lines_run
-from support.simulation.pod_rig import PodCluster, member, simulate, simulated
-from support.simulation.team_rig import DEPLOYER, SERVICE
+from support.simulation.pod_harness import PodCluster, member, simulate, simulated
+from support.simulation.team_harness import DEPLOYER, SERVICE
 
 
 def privileged(name: str, partner: str = "") -> ServiceSpec:

@@ -15,8 +15,8 @@ from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from support.followers import describe
 from support.simulation.cluster import service, stack
-from support.simulation.shop_rig import Cluster, deployed
-from support.simulation.team_rig import DEPLOYER, call_as
+from support.simulation.shop_harness import Cluster, deployed
+from support.simulation.team_harness import DEPLOYER, call_as
 from support.simulation.virtual_time import run
 
 PUBLIC = "proxy_default"

@@ -14,7 +14,7 @@ from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.config import CAPABILITIES_WITHOUT_NET_RAW
 from support.simulation.cluster import MIB, SimulatedCluster, service, stack
-from support.simulation.volume_rig import database, deploy, places, simulated
+from support.simulation.volume_harness import database, deploy, places, simulated
 
 
 async def start_database(cluster: SimulatedCluster) -> str:

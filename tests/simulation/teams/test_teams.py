@@ -18,7 +18,7 @@ from orch_proto.specs_pb2 import ServiceSpec, Team
 from orch_rpc.callers import LOCAL
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate, PermissionDenied, PolicyRefusal
 from support.simulation.cluster import service, stack
-from support.simulation.team_rig import DEPLOYER, TeamCluster
+from support.simulation.team_harness import DEPLOYER, TeamCluster
 from support.simulation.virtual_time import run
 
 

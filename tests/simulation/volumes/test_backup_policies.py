@@ -19,8 +19,8 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.team_rig import DEPLOYER, TeamCluster, call_as, with_teams
-from support.simulation.volume_rig import database, simulated
+from support.simulation.team_harness import DEPLOYER, TeamCluster, call_as, with_teams
+from support.simulation.volume_harness import database, simulated
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("volumes are backed up")]
 ADMIN = Caller(CallerKind.USER, "alice", user_role=UserRole.ADMIN)

@@ -32,111 +32,111 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
-from support.simulation.backup_rig import DATA, Nodes, Rig, with_target
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 -- a fixture
-from support.simulation.node_rig import DOWN_S
-from support.simulation.notification_rig import GOOD, Outside
-from support.simulation.team_rig import call_as
-from support.simulation.volume_rig import database
+from support.simulation.backup_harness import DATA, Harness, Nodes, with_target
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.node_harness import DOWN_S
+from support.simulation.notification_harness import GOOD, Outside
+from support.simulation.team_harness import call_as
+from support.simulation.volume_harness import database
 
 pytestmark = pytest.mark.slow
 SAVE, FORGET = BackupCall.STEP_SAVE_VOLUMES, BackupCall.STEP_FORGET
 
 
 @with_target
-async def test_a_target_that_one_node_cannot_use_changes_nothing(rig: Rig) -> None:
+async def test_a_target_that_one_node_cannot_use_changes_nothing(harness: Harness) -> None:
     """No worker learns the key, and a target stays while a volume needs it."""
-    rig.faults = {"node2": "PERMISSION_DENIED"}
+    harness.faults = {"node2": "PERMISSION_DENIED"}
     with pytest.raises(FailedPrecondition, match="on node2"):
-        await rig.set_target()
-    rig.faults = {BackupCall.STEP_FIND_MARKER: "NOT_FOUND"}
+        await harness.set_target()
+    harness.faults = {BackupCall.STEP_FIND_MARKER: "NOT_FOUND"}
     with pytest.raises(FailedPrecondition, match="not the same directory"):
-        await rig.set_target("/mnt/backups")
-    assert not rig.repositories
-    assert settings_of(rig.cluster.store) is None
-    rig.faults = {}
-    key = (await rig.set_target()).recovery_key
-    await rig.protect()
-    assert {node for node, call in rig.calls if key in str(call)} == {"node0"}
+        await harness.set_target("/mnt/backups")
+    assert not harness.repositories
+    assert settings_of(harness.cluster.store) is None
+    harness.faults = {}
+    key = (await harness.set_target()).recovery_key
+    await harness.protect()
+    assert {node for node, call in harness.calls if key in str(call)} == {"node0"}
     with pytest.raises(FailedPrecondition, match="shop_data"):
-        await rig.control.SetBackupTarget(SetBackupTargetRequest(), None)
+        await harness.control.SetBackupTarget(SetBackupTargetRequest(), None)
 
 
 @with_target
-async def test_a_node_gets_no_password_for_a_volume_that_it_only_claims(rig: Rig) -> None:
+async def test_a_node_gets_no_password_for_a_volume_that_it_only_claims(harness: Harness) -> None:
     """The password would open all later backups of that name. A person can confirm the copy."""
-    store, name = rig.cluster.store, "shop_data-2"
-    await rig.protect(database(volume="shop_data-{{.Task.Slot}}", on="node2"))
+    store, name = harness.cluster.store, "shop_data-2"
+    await harness.protect(database(volume="shop_data-{{.Task.Slot}}", on="node2"))
     await store.update(lambda write: record_found(write, "node1", LocalVolume(name=name)), reason="test")
     await asyncio.sleep(60)
-    assert not [call for node, call in rig.calls if node == "node1" and name in str(call)]
-    assert "orch volume create --node node1 shop_data-2" in rig.record(f"volumes/{name}").failure.advice
+    assert not [call for node, call in harness.calls if node == "node1" and name in str(call)]
+    assert "orch volume create --node node1 shop_data-2" in harness.record(f"volumes/{name}").failure.advice
     with pytest.raises(FailedPrecondition, match="--node"):
         check_default_target(store, Plan("cannot restore", (name,), "node1", "node1", force=True))
     await store.update(lambda write: record_created(write, name, "node1", holds_data=True), reason="test")
-    await rig.run(name)
-    assert rig.count(SAVE, f"volumes/{name}") == 1
+    await harness.run(name)
+    assert harness.count(SAVE, f"volumes/{name}") == 1
 
 
 @with_target
-async def test_the_backups_of_another_cluster_are_left_alone(rig: Rig) -> None:
+async def test_the_backups_of_another_cluster_are_left_alone(harness: Harness) -> None:
     """Their target needs their key, and gets nothing until backups are resumed."""
     theirs = SavedBackup(id="theirs", time_unix_ms=1 << 50)
-    rig.repositories, rig.passwords = {"state": [theirs]}, {"state": "their key"}
+    harness.repositories, harness.passwords = {"state": [theirs]}, {"state": "their key"}
     with pytest.raises(FailedPrecondition, match="--key-file"):
-        await rig.set_target()
-    assert "paused" in (await rig.set_target(key="their key")).warnings[0]
-    await rig.protect()
+        await harness.set_target()
+    assert "paused" in (await harness.set_target(key="their key")).warnings[0]
+    await harness.protect()
     with pytest.raises(FailedPrecondition, match="paused"):
-        await rig.run()
+        await harness.run()
     with pytest.raises(FailedPrecondition, match="another cluster"):
-        await rig.control.ResumeBackups(ResumeBackupsRequest(), None)
-    assert {call.step for _, call in rig.calls} == {BackupCall.STEP_LIST}
-    await rig.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
+        await harness.control.ResumeBackups(ResumeBackupsRequest(), None)
+    assert {call.step for _, call in harness.calls} == {BackupCall.STEP_LIST}
+    await harness.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
     await asyncio.sleep(30)
-    assert rig.record().last.id
+    assert harness.record().last.id
 
 
 @with_target
-async def test_a_group_is_saved_once_and_an_idle_cluster_does_nothing(rig: Rig) -> None:
+async def test_a_group_is_saved_once_and_an_idle_cluster_does_nothing(harness: Harness) -> None:
     """The state follows a change without waiting for the hour."""
     spec = database(volume="shop_data", on="node2")
     spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_wal", target="/wal")
-    await rig.protect(spec)
+    await harness.protect(spec)
     await asyncio.sleep(90)
-    assert rig.count(SAVE) == 1
-    assert rig.record("volumes/shop_wal").last.group == ["shop_data", "shop_wal"]
-    before = len(rig.calls), rig.cluster.store.index
+    assert harness.count(SAVE) == 1
+    assert harness.record("volumes/shop_wal").last.group == ["shop_data", "shop_wal"]
+    before = len(harness.calls), harness.cluster.store.index
     await asyncio.sleep(120)
-    assert (len(rig.calls), rig.cluster.store.index) == before
-    state = rig.record("state").last.id
-    await rig.cluster.scale("shop_db", 0)
+    assert (len(harness.calls), harness.cluster.store.index) == before
+    state = harness.record("state").last.id
+    await harness.cluster.scale("shop_db", 0)
     await asyncio.sleep(20)
-    assert rig.record("state").last.id != state
-    assert await rig.run("shop_wal") == [DATA, "volumes/shop_wal", "state"]
+    assert harness.record("state").last.id != state
+    assert await harness.run("shop_wal") == [DATA, "volumes/shop_wal", "state"]
 
 
 @with_target
-async def test_a_failure_is_shown_and_retried_and_forgets_nothing(rig: Rig) -> None:
+async def test_a_failure_is_shown_and_retried_and_forgets_nothing(harness: Harness) -> None:
     """The retries thin out."""
-    await rig.protect()
-    last = rig.record().last
-    rig.calls.clear()
-    rig.faults = {SAVE: "RESOURCE_EXHAUSTED"}
+    await harness.protect()
+    last = harness.record().last
+    harness.calls.clear()
+    harness.faults = {SAVE: "RESOURCE_EXHAUSTED"}
     with pytest.raises(FailedPrecondition, match="mend it"):
-        await rig.run()
+        await harness.run()
     await asyncio.sleep(200)
-    assert (rig.count(SAVE), rig.count(FORGET), rig.record().last) == (2, 0, last)
-    assert await rig.troubled() == [DATA]
-    rig.faults = {}
+    assert (harness.count(SAVE), harness.count(FORGET), harness.record().last) == (2, 0, last)
+    assert await harness.troubled() == [DATA]
+    harness.faults = {}
     await asyncio.sleep(120)
-    assert not await rig.troubled()
+    assert not await harness.troubled()
 
 
 @with_target
-async def test_a_missed_backup_reaches_the_metrics_and_notifications(rig: Rig) -> None:
+async def test_a_missed_backup_reaches_the_metrics_and_notifications(harness: Harness) -> None:
     """It is one message although it also becomes overdue, and its end is another."""
-    cluster = rig.cluster
+    cluster = harness.cluster
 
     def gauges() -> list[float]:
         families = ObjectCollector(cluster.store, Census(cluster.store), cluster.manager.registry.clock).collect()
@@ -146,132 +146,132 @@ async def test_a_missed_backup_reaches_the_metrics_and_notifications(rig: Rig) -
 
     outside = Outside(cluster)
     await outside.add(GOOD)
-    await rig.protect(cron="* * * * *")
-    rig.faults = {SAVE: "RESOURCE_EXHAUSTED"}
+    await harness.protect(cron="* * * * *")
+    harness.faults = {SAVE: "RESOURCE_EXHAUSTED"}
     await asyncio.sleep(180)
     assert gauges() == [1, 1, 0]
     (message,) = outside.received[GOOD]
     assert "shop_data has a failed backup" in message.title
-    rig.faults = {}
+    harness.faults = {}
     await asyncio.sleep(180)
     assert gauges() == [0, 0, 0]
     assert outside.types() == ["warning", "success"]
 
 
 @with_target
-async def test_a_node_that_was_down_makes_up_one_backup(rig: Rig) -> None:
+async def test_a_node_that_was_down_makes_up_one_backup(harness: Harness) -> None:
     """Meanwhile, the status says why there is none."""
-    await rig.protect(cron="* * * * *")
-    rig.cluster.agents[2].connected = False
+    await harness.protect(cron="* * * * *")
+    harness.cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 180)
-    assert rig.record().failure.why == "node node2 is down"
-    rig.calls.clear()
-    rig.cluster.agents[2].connected = True
+    assert harness.record().failure.why == "node node2 is down"
+    harness.calls.clear()
+    harness.cluster.agents[2].connected = True
     await asyncio.sleep(20)
-    assert not await rig.troubled()
-    assert rig.count(SAVE) <= 2  # the next minute may have begun
+    assert not await harness.troubled()
+    assert harness.count(SAVE) <= 2  # the next minute may have begun
 
 
 @with_target
-async def test_a_backup_outlasts_its_client_but_not_its_copy(rig: Rig) -> None:
+async def test_a_backup_outlasts_its_client_but_not_its_copy(harness: Harness) -> None:
     """What was read while a restore replaced the copy never becomes the newest backup."""
-    await rig.protect()
-    client = asyncio.create_task(rig.run())
+    await harness.protect()
+    client = asyncio.create_task(harness.run())
     await asyncio.sleep(0.5)
     client.cancel()
     await asyncio.sleep(10)
-    _, second = rig.repositories[DATA]
-    client = asyncio.create_task(rig.run())
+    _, second = harness.repositories[DATA]
+    client = asyncio.create_task(harness.run())
     await asyncio.sleep(0.5)
-    await rig.cluster.store.update(lambda each: record_restored(each, "shop_data", "node2"), reason="test")
+    await harness.cluster.store.update(lambda each: record_restored(each, "shop_data", "node2"), reason="test")
     with pytest.raises(FailedPrecondition, match="replacing its copy"):
         await client
-    assert rig.record().last == rig.repositories[DATA][-1] == second
+    assert harness.record().last == harness.repositories[DATA][-1] == second
 
 
 @with_target
-async def test_damage_stops_the_retention_until_a_check_finds_none(rig: Rig) -> None:
+async def test_damage_stops_the_retention_until_a_check_finds_none(harness: Harness) -> None:
     """A repository that has vanished is damaged too."""
-    await rig.protect()
-    del rig.repositories[DATA]
+    await harness.protect()
+    del harness.repositories[DATA]
     with pytest.raises(FailedPrecondition, match="missing from the target"):
-        await rig.check()
-    rig.calls.clear()
-    await rig.run()
-    assert (await rig.troubled(), rig.count(FORGET)) == ([DATA], 0)
-    await rig.check()
-    assert not await rig.troubled()
+        await harness.check()
+    harness.calls.clear()
+    await harness.run()
+    assert (await harness.troubled(), harness.count(FORGET)) == ([DATA], 0)
+    await harness.check()
+    assert not await harness.troubled()
 
 
 @with_target
-async def test_an_image_is_saved_before_its_state_and_forgotten_after_it(rig: Rig) -> None:
+async def test_an_image_is_saved_before_its_state_and_forgotten_after_it(harness: Harness) -> None:
     """An image that fails does not hold up the state."""
-    await rig.protect()
+    await harness.protect()
     await asyncio.sleep(90)
     with (
         patch.object(operations, "local_images", return_value={"old": "web"}) as needed,
         patch.object(ImageCopies, "bring", AsyncMock()),
         patch.object(defaults, "BACKUP_PRUNE_MS", 0),
     ):
-        assert await rig.run() == [DATA, "images", "state"]
+        assert await harness.run() == [DATA, "images", "state"]
         needed.return_value = {"new": "web"}
-        rig.faults = {BackupCall.STEP_SAVE_IMAGE: "RESOURCE_EXHAUSTED"}
+        harness.faults = {BackupCall.STEP_SAVE_IMAGE: "RESOURCE_EXHAUSTED"}
         with pytest.raises(FailedPrecondition, match="web"):
-            await rig.run()
-        assert await rig.troubled() == ["images"]
-        rig.faults = {}
+            await harness.run()
+        assert await harness.troubled() == ["images"]
+        harness.faults = {}
         for _ in range(defaults.BACKUP_KEEP_LAST - 1):
-            assert rig.repositories["images"][0].image_ids == ["old"]
-            await rig.run()
-    assert [backup.image_ids for backup in rig.repositories["images"]] == [["new"]]
-    assert not await rig.troubled()
+            assert harness.repositories["images"][0].image_ids == ["old"]
+            await harness.run()
+    assert [backup.image_ids for backup in harness.repositories["images"]] == [["new"]]
+    assert not await harness.troubled()
 
 
 @with_target
-async def test_a_team_sees_and_runs_only_its_own_backups(rig: Rig) -> None:
+async def test_a_team_sees_and_runs_only_its_own_backups(harness: Harness) -> None:
     """The state and the images belong to the administrators."""
-    await rig.protect()
-    await rig.cluster.set_team("blog")
+    await harness.protect()
+    await harness.cluster.set_team("blog")
     bob = Caller(CallerKind.USER, "bob", user_role=UserRole.DEPLOY, team="blog")
-    assert not (await call_as(rig.cluster, bob, "ListBackups", ListBackupsRequest())).records
+    assert not (await call_as(harness.cluster, bob, "ListBackups", ListBackupsRequest())).records
     for repository in (DATA, "state", "images"):
         with pytest.raises(PermissionDenied):
-            await call_as(rig.cluster, bob, "ListBackups", ListBackupsRequest(repository=repository))
+            await call_as(harness.cluster, bob, "ListBackups", ListBackupsRequest(repository=repository))
     for method in ("RunBackups", "CheckBackups"):
         with pytest.raises(PermissionDenied):
-            await call_as(rig.cluster, bob, method, BackupSelection(volumes=["shop_data"]))
-    rig.calls.clear()
+            await call_as(harness.cluster, bob, method, BackupSelection(volumes=["shop_data"]))
+    harness.calls.clear()
     calling_as(bob)
-    await rig.run()
-    await rig.check()
-    assert not rig.calls
+    await harness.run()
+    await harness.check()
+    assert not harness.calls
 
 
 @with_target
-async def test_a_damaged_or_deleted_backup_is_not_passed_over_in_silence(rig: Rig) -> None:
+async def test_a_damaged_or_deleted_backup_is_not_passed_over_in_silence(harness: Harness) -> None:
     """A volume whose only backup is damaged must not look like one that never had any."""
-    await rig.protect()
-    await rig.run()
-    rig.repositories[DATA].pop()
-    rig.warning = "one is damaged"
-    api = rig.control.transfers
+    await harness.protect()
+    await harness.run()
+    harness.repositories[DATA].pop()
+    harness.warning = "one is damaged"
+    api = harness.control.transfers
     streams = Nodes(api.registry, api.broker)
     restore = api.transfer(streams, VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="shop_data"))
     warnings = [output.warning async for output in streams.run(restore.run(None))]
-    assert rig.warning in warnings
+    assert harness.warning in warnings
     assert any("is missing from the target" in each for each in warnings)
     request = ListBackupsRequest(repository=DATA)
-    assert (await rig.control.ListBackups(request, None)).warnings == [rig.warning]
-    rig.repositories[DATA].clear()
-    with pytest.raises(FailedPrecondition, match=rig.warning):
-        await rig.control.ListBackups(request, None)
+    assert (await harness.control.ListBackups(request, None)).warnings == [harness.warning]
+    harness.repositories[DATA].clear()
+    with pytest.raises(FailedPrecondition, match=harness.warning):
+        await harness.control.ListBackups(request, None)
 
 
 @with_target
-async def test_a_check_that_waits_for_a_backup_holds_up_no_other(rig: Rig) -> None:
+async def test_a_check_that_waits_for_a_backup_holds_up_no_other(harness: Harness) -> None:
     """A team or a node can make its backup last for hours."""
-    await rig.protect()
-    work = rig.control.backups.operations
+    await harness.protect()
+    work = harness.control.backups.operations
     async with work._locked(DATA), asyncio.timeout(60):
         waiting = asyncio.create_task(work.check(DATA, lambda _: None))
         await asyncio.sleep(1)
@@ -280,118 +280,118 @@ async def test_a_check_that_waits_for_a_backup_holds_up_no_other(rig: Rig) -> No
 
 
 @with_target
-async def test_the_state_is_saved_when_a_long_migration_ends(rig: Rig) -> None:
+async def test_the_state_is_saved_when_a_long_migration_ends(harness: Harness) -> None:
     """A restored cluster would otherwise run it again."""
     spec = database(volume="shop_data", on="node2")
     spec.task.restart.condition = RESTART_CONDITION_ON_FAILURE
-    await rig.protect(spec)
+    await harness.protect(spec)
     await asyncio.sleep(200)
-    before = rig.record("state").last.id
-    rig.cluster.agents[2].end_programs(task_states.COMPLETE)
+    before = harness.record("state").last.id
+    harness.cluster.agents[2].end_programs(task_states.COMPLETE)
     await asyncio.sleep(70)
-    assert rig.record("state").last.id != before
+    assert harness.record("state").last.id != before
 
 
 @with_target
-async def test_slow_backups_starve_no_others_and_end_only_when_stuck(rig: Rig) -> None:
+async def test_slow_backups_starve_no_others_and_end_only_when_stuck(harness: Harness) -> None:
     """Other nodes get their turn, and the state does not wait for its images."""
     other = database("logs", volume="shop_logs", on="node1")
-    await rig.protect(database(volume="shop_data", on="node2"), other)
-    rig.control.backups.operations._places = asyncio.Semaphore(1)
-    rig.endless = {DATA: 1, "images": 1}
-    rig.calls.clear()
+    await harness.protect(database(volume="shop_data", on="node2"), other)
+    harness.control.backups.operations._places = asyncio.Semaphore(1)
+    harness.endless = {DATA: 1, "images": 1}
+    harness.calls.clear()
     with (
         patch.multiple(defaults, BACKUP_TURN_MS=10_000, BACKUP_STALL_MS=10_000),
         patch.object(operations, "local_images", return_value={"large": "web"}),
         patch.object(ImageCopies, "bring", AsyncMock()),
     ):
-        slow = asyncio.create_task(rig.run("shop_data"))
+        slow = asyncio.create_task(harness.run("shop_data"))
         await asyncio.sleep(1)
-        waiting = asyncio.create_task(rig.run("shop_logs"))
+        waiting = asyncio.create_task(harness.run("shop_logs"))
         await asyncio.sleep(5)
-        assert not rig.count(SAVE, "volumes/shop_logs")
+        assert not harness.count(SAVE, "volumes/shop_logs")
         await asyncio.sleep(40)
-        assert rig.count(SAVE, "volumes/shop_logs") == 1
-        assert rig.count(BackupCall.STEP_SAVE_STATE, "state") > 1
-        assert not await rig.troubled()
-        rig.endless = {DATA: 0}
+        assert harness.count(SAVE, "volumes/shop_logs") == 1
+        assert harness.count(BackupCall.STEP_SAVE_STATE, "state") > 1
+        assert not await harness.troubled()
+        harness.endless = {DATA: 0}
         assert "images" in await waiting
         with pytest.raises(FailedPrecondition, match="stopped making progress"):
             await asyncio.wait_for(slow, 60)
 
 
 @with_target
-async def test_read_only_credentials_are_only_enough_during_a_pause(rig: Rig) -> None:
+async def test_read_only_credentials_are_only_enough_during_a_pause(harness: Harness) -> None:
     """Not even --force resumes with them."""
-    await rig.protect()
-    rig.faults = dict.fromkeys((SAVE, BackupCall.STEP_TEST_WRITING), "PERMISSION_DENIED")
-    for command in (rig.set_target, rig.run):
+    await harness.protect()
+    harness.faults = dict.fromkeys((SAVE, BackupCall.STEP_TEST_WRITING), "PERMISSION_DENIED")
+    for command in (harness.set_target, harness.run):
         with pytest.raises(FailedPrecondition, match="mend it"):
             await command()
-    assert rig.record().failure.code == "PERMISSION_DENIED"
-    await rig.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
-    await rig.set_target()
+    assert harness.record().failure.code == "PERMISSION_DENIED"
+    await harness.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
+    await harness.set_target()
     with pytest.raises(FailedPrecondition, match="orch backup target"):
-        await rig.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
+        await harness.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
 
 
 @with_target
-async def test_a_resume_waits_until_the_other_cluster_has_missed_a_backup(rig: Rig) -> None:
+async def test_a_resume_waits_until_the_other_cluster_has_missed_a_backup(harness: Harness) -> None:
     """Right after a rehearsal's restore, production has not written anything new."""
-    await rig.protect()
-    await rig.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
+    await harness.protect()
+    await harness.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
     with pytest.raises(FailedPrecondition, match="may still be running"):
-        await rig.control.ResumeBackups(ResumeBackupsRequest(), None)
-    assert not rig.count(BackupCall.STEP_TEST_WRITING, "state")
-    for state in rig.repositories["state"]:
+        await harness.control.ResumeBackups(ResumeBackupsRequest(), None)
+    assert not harness.count(BackupCall.STEP_TEST_WRITING, "state")
+    for state in harness.repositories["state"]:
         state.time_unix_ms -= defaults.BACKUP_SILENCE_MS
-    assert (await rig.control.ResumeBackups(ResumeBackupsRequest(), None)).was_paused
+    assert (await harness.control.ResumeBackups(ResumeBackupsRequest(), None)).was_paused
 
 
 @with_target
-async def test_a_second_cluster_on_the_target_is_reported_and_stops_the_retention(rig: Rig) -> None:
+async def test_a_second_cluster_on_the_target_is_reported_and_stops_the_retention(harness: Harness) -> None:
     """What a failed attempt has left is no sign of one."""
-    await rig.protect()
-    states = rig.repositories["state"]
-    rig.faults = {BackupCall.STEP_SAVE_STATE: "UNAVAILABLE"}
+    await harness.protect()
+    states = harness.repositories["state"]
+    harness.faults = {BackupCall.STEP_SAVE_STATE: "UNAVAILABLE"}
     with pytest.raises(FailedPrecondition):
-        await rig.run()
-    rig.faults = {}
+        await harness.run()
+    harness.faults = {}
     for name, troubled in (("ours", []), ("theirs", ["state"])):
         states.append(SavedBackup(id=name, time_unix_ms=states[-1].time_unix_ms + 1))
-        await rig.run()
-        assert await rig.troubled() == troubled
-    assert "another cluster" in rig.record("state").damage.why
-    rig.calls.clear()
-    await rig.run()
-    assert not rig.count(FORGET)
-    await rig.check()
-    await rig.run()
-    assert (await rig.troubled(), rig.count(FORGET)) == ([], 1)
+        await harness.run()
+        assert await harness.troubled() == troubled
+    assert "another cluster" in harness.record("state").damage.why
+    harness.calls.clear()
+    await harness.run()
+    assert not harness.count(FORGET)
+    await harness.check()
+    await harness.run()
+    assert (await harness.troubled(), harness.count(FORGET)) == ([], 1)
 
 
 @with_target
-async def test_a_command_says_that_it_waits_for_another_backup(rig: Rig) -> None:
+async def test_a_command_says_that_it_waits_for_another_backup(harness: Harness) -> None:
     """Just after a deploy, the scheduled backup of its images can take minutes."""
 
     async def messages() -> str:
-        return "".join([each.build_progress.text async for each in rig.control.RunBackups(BackupSelection(), None)])
+        return "".join([each.build_progress.text async for each in harness.control.RunBackups(BackupSelection(), None)])
 
-    await rig.protect()
+    await harness.protect()
     first, second = await asyncio.gather(messages(), messages())
     assert not first
     assert "Waiting for" in second
 
 
 @with_target
-async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(rig: Rig) -> None:
+async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(harness: Harness) -> None:
     """Its own is due at once, however the old one was removed. Retention spares the old backups."""
-    user, db = client(rig.cluster), database(volume="shop_data", on="node2")
+    user, db = client(harness.cluster), database(volume="shop_data", on="node2")
     db.task.container.mounts[0].volume.labels[NAMESPACE_LABEL] = "shop"
-    rig.cluster.agents[2].volumes.volumes.add(name="shop_data", labels={NAMESPACE_LABEL: "shop"})
-    await rig.protect(db)
+    harness.cluster.agents[2].volumes.volumes.add(name="shop_data", labels={NAMESPACE_LABEL: "shop"})
+    await harness.protect(db)
     for with_stack in (True, False):
-        old = rig.record().last
+        old = harness.record().last
         await user.stacks.remove("shop", wait=False)
         await asyncio.sleep(20)
         if with_stack:
@@ -399,35 +399,35 @@ async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(rig: Ri
         else:
             await user.volumes.remove("shop_data")
         await asyncio.sleep(5)
-        assert rig.record().last == old
-        rig.endless = {DATA: 1}
-        await rig.protect(db)
+        assert harness.record().last == old
+        harness.endless = {DATA: 1}
+        await harness.protect(db)
         assert [each.last_backup_unix_ms for each in await user.volumes.list()] == [0]
-        rig.endless = {}
+        harness.endless = {}
         await asyncio.sleep(10)
-        assert old.time_unix_ms <= rig.record().kept_until_unix_ms < rig.record().last.time_unix_ms
+        assert old.time_unix_ms <= harness.record().kept_until_unix_ms < harness.record().last.time_unix_ms
 
 
 @with_target
-async def test_an_import_makes_a_backup_due(rig: Rig) -> None:
+async def test_an_import_makes_a_backup_due(harness: Harness) -> None:
     """The last backup has the data that was replaced. After a restore, it still has what the user may want back."""
-    await rig.protect()
-    api = rig.control.transfers
+    await harness.protect()
+    api = harness.control.transfers
     upload = AsyncMock(read=AsyncMock(return_value=TransferVolumeRequest(input={"end_of_data": True})))
     for kind, count in ((VolumeTransfer.KIND_RESTORE, 1), (VolumeTransfer.KIND_IMPORT, 2)):
         streams = Nodes(api.registry, api.broker)
         request = VolumeTransfer(kind=kind, name="shop_data", force=True)
         await streams.run_unattended(api.transfer(streams, request).run(upload))
         await asyncio.sleep(10)
-        assert rig.count(BackupCall.STEP_SAVE_VOLUMES) == count
+        assert harness.count(BackupCall.STEP_SAVE_VOLUMES) == count
 
 
 @with_target
-async def test_a_backup_that_is_still_running_does_not_stop_the_schedule(rig: Rig) -> None:
+async def test_a_backup_that_is_still_running_does_not_stop_the_schedule(harness: Harness) -> None:
     """A volume on another node is still saved every minute."""
     other = database("logs", volume="shop_logs", on="node1")
-    rig.endless = {DATA: 1}
-    await rig.protect(database(volume="shop_data", on="node2"), other, cron="* * * * *")
-    rig.calls.clear()
+    harness.endless = {DATA: 1}
+    await harness.protect(database(volume="shop_data", on="node2"), other, cron="* * * * *")
+    harness.calls.clear()
     await asyncio.sleep(120)
-    assert (rig.count(SAVE), rig.count(SAVE, "volumes/shop_logs")) == (0, 2)
+    assert (harness.count(SAVE), harness.count(SAVE, "volumes/shop_logs")) == (0, 2)

@@ -21,11 +21,11 @@ from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.backup_rig import Nodes, Rig, with_target
-from support.simulation.client_rig import client
+from support.simulation.backup_harness import Harness, Nodes, with_target
+from support.simulation.client_harness import client
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.standby_rig import Pools, with_pools
-from support.simulation.volume_rig import database
+from support.simulation.standby_harness import Pools, with_pools
+from support.simulation.volume_harness import database
 
 SLOTS, CLAIMED = "shop_data-{{.Task.Slot}}", "shop_data-2"
 
@@ -35,55 +35,55 @@ async def claim(cluster: SimulatedCluster, volume: LocalVolume) -> None:
     await cluster.store.update(partial(record_found, node_id="node1", found=volume), reason="test")
 
 
-async def restore(rig: Rig, name: str, *, new_name: str = "", target: str = "") -> list[str]:
+async def restore(harness: Harness, name: str, *, new_name: str = "", target: str = "") -> list[str]:
     """Returns the nodes that have got the backup."""
     request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, new_name=new_name, target=target)
-    rig.repositories[f"volumes/{name}"] = [SavedBackup(id="1", time_unix_ms=1000)]
-    return await transfer(rig, request)
+    harness.repositories[f"volumes/{name}"] = [SavedBackup(id="1", time_unix_ms=1000)]
+    return await transfer(harness, request)
 
 
-async def transfer(rig: Rig, request: VolumeTransfer) -> list[str]:
-    api = rig.control.transfers
+async def transfer(harness: Harness, request: VolumeTransfer) -> list[str]:
+    api = harness.control.transfers
     streams = Nodes(api.registry, api.broker)
     outputs = streams.run(api.transfer(streams, request).run(None))
     return [output.transferred.target async for output in outputs if output.HasField("transferred")]
 
 
 @with_target
-async def test_a_claim_that_is_not_on_record_gets_no_restore(rig: Rig) -> None:
+async def test_a_claim_that_is_not_on_record_gets_no_restore(harness: Harness) -> None:
     """The node lists the name only when the restore asks for it. A person can still choose that node."""
-    await rig.set_target()
-    rig.cluster.agents[1].volumes.volumes.add(name="removed", is_empty=True)
+    await harness.set_target()
+    harness.cluster.agents[1].volumes.volumes.add(name="removed", is_empty=True)
     with pytest.raises(FailedPrecondition, match="--node"):
-        await restore(rig, "removed")
-    assert await restore(rig, "removed", target="node1") == ["node1"]
+        await restore(harness, "removed")
+    assert await restore(harness, "removed", target="node1") == ["node1"]
 
 
 @with_target
-async def test_a_claim_of_an_empty_copy_gets_no_restore(rig: Rig) -> None:
+async def test_a_claim_of_an_empty_copy_gets_no_restore(harness: Harness) -> None:
     """A deploy records such a copy of an external volume."""
-    await rig.set_target()
-    await claim(rig.cluster, LocalVolume(name="external", is_empty=True))
+    await harness.set_target()
+    await claim(harness.cluster, LocalVolume(name="external", is_empty=True))
     with pytest.raises(FailedPrecondition, match="--node"):
-        await restore(rig, "external")
+        await restore(harness, "external")
 
 
 @with_target
-async def test_a_claim_of_the_new_name_gets_no_restore(rig: Rig) -> None:
+async def test_a_claim_of_the_new_name_gets_no_restore(harness: Harness) -> None:
     """The node learns the name when it is asked whether that is free, and lists it from then on."""
-    await rig.set_target()
+    await harness.set_target()
     with patch.object(Transfer, "_holders", AsyncMock(side_effect=[[], ["node1"]])):
-        assert await restore(rig, "shop_data", new_name="trial") == ["node0"]
+        assert await restore(harness, "shop_data", new_name="trial") == ["node0"]
 
 
 @with_target
-async def test_no_conversion_confirms_a_claim(rig: Rig) -> None:
+async def test_no_conversion_confirms_a_claim(harness: Harness) -> None:
     """The node lists the copy in the form that its policy does not ask for."""
-    await rig.protect(database(volume=SLOTS, on="node2"))
+    await harness.protect(database(volume=SLOTS, on="node2"))
     with patch.object(conversions, "TransferStreams", Nodes):
-        await claim(rig.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
+        await claim(harness.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
         await asyncio.sleep(120)
-    assert not [call for node, call in rig.calls if node == "node1" and CLAIMED in str(call)]
+    assert not [call for node, call in harness.calls if node == "node1" and CLAIMED in str(call)]
 
 
 @with_pools
@@ -112,7 +112,7 @@ async def test_a_claim_outdates_no_snapshot(pools: Pools) -> None:
 
 
 @with_target
-async def test_a_trial_restore_keeps_to_the_constraints_of_the_original(rig: Rig) -> None:
+async def test_a_trial_restore_keeps_to_the_constraints_of_the_original(harness: Harness) -> None:
     """Its node gets the original's password. The leader takes no tasks here, and node1 is the least busy."""
 
     def prepare(transaction: Transaction) -> None:
@@ -123,53 +123,53 @@ async def test_a_trial_restore_keeps_to_the_constraints_of_the_original(rig: Rig
         worker.role = NODE_ROLE_WORKER
         transaction.update(worker)
 
-    await rig.set_target()
-    await rig.cluster.store.update(prepare, reason="test")
-    assert await restore(rig, "shop_data", new_name="trial") == ["node2"]
-    assert await restore(rig, "shop_data", new_name="other", target="node1") == ["node1"]
+    await harness.set_target()
+    await harness.cluster.store.update(prepare, reason="test")
+    assert await restore(harness, "shop_data", new_name="trial") == ["node2"]
+    assert await restore(harness, "shop_data", new_name="other", target="node1") == ["node1"]
 
 
-async def claim_before_first_start(rig: Rig) -> None:
+async def claim_before_first_start(harness: Harness) -> None:
     """Lets node1 claim the volume of a service that may run only on node2."""
-    await rig.protect(database(replicas=0, volume="shop_new", on="node2"))
-    await claim(rig.cluster, LocalVolume(name="shop_new"))
+    await harness.protect(database(replicas=0, volume="shop_new", on="node2"))
+    await claim(harness.cluster, LocalVolume(name="shop_new"))
 
 
 @with_target
-async def test_a_claim_of_a_node_that_is_down_lifts_no_constraint(rig: Rig) -> None:
+async def test_a_claim_of_a_node_that_is_down_lifts_no_constraint(harness: Harness) -> None:
     """No replica depends on the claimed copy, so any node seems to suit its users."""
-    await claim_before_first_start(rig)
+    await claim_before_first_start(harness)
     with patch.object(restores, "node_is_up", return_value=False):
-        assert await restore(rig, "shop_new") == ["node2"]
+        assert await restore(harness, "shop_new") == ["node2"]
 
 
 @with_target
-async def test_no_drain_confirms_a_claim(rig: Rig) -> None:
+async def test_no_drain_confirms_a_claim(harness: Harness) -> None:
     """The next node would get the password, and the claimed data would become the latest backup."""
-    await claim_before_first_start(rig)
+    await claim_before_first_start(harness)
     drain = VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source="node1")
     with pytest.raises(FailedPrecondition, match="orch volume move shop_new NODE"):
-        await transfer(rig, drain)
+        await transfer(harness, drain)
     move = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="shop_new", target="node2")
-    assert await transfer(rig, move) == ["node2"]
+    assert await transfer(harness, move) == ["node2"]
 
 
 @with_target
-async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_started(rig: Rig) -> None:
+async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_started(harness: Harness) -> None:
     """No replica owns the imported data yet, so any node seems to suit it."""
-    await rig.protect(database(replicas=0, volume="shop_new", on="node2"))
+    await harness.protect(database(replicas=0, volume="shop_new", on="node2"))
     imported = partial(record_created, volume="shop_new", node_id="node1", holds_data=True)
-    await rig.cluster.store.update(imported, reason="test")
-    assert suitable_targets(rig.cluster.store, "cannot drain", ["shop_new"], "node1") == ["node2"]
+    await harness.cluster.store.update(imported, reason="test")
+    assert suitable_targets(harness.cluster.store, "cannot drain", ["shop_new"], "node1") == ["node2"]
 
 
 @with_target
-async def test_a_withdrawn_claim_leaves_no_record(rig: Rig) -> None:
+async def test_a_withdrawn_claim_leaves_no_record(harness: Harness) -> None:
     """Otherwise a worker could fill the store, with new names each time."""
-    await rig.protect(database(volume=SLOTS, on="node2"))
-    await claim(rig.cluster, LocalVolume(name=CLAIMED))
+    await harness.protect(database(volume=SLOTS, on="node2"))
+    await claim(harness.cluster, LocalVolume(name=CLAIMED))
     await asyncio.sleep(5)
-    rig.cluster.agents[1].volumes.Clear()
-    await rig.cluster.store.update(partial(record_removal, node_id="node1", volumes=[CLAIMED] * 2), reason="test")
+    harness.cluster.agents[1].volumes.Clear()
+    await harness.cluster.store.update(partial(record_removal, node_id="node1", volumes=[CLAIMED] * 2), reason="test")
     await asyncio.sleep(5)
-    assert not rig.record(f"volumes/{CLAIMED}").id
+    assert not harness.record(f"volumes/{CLAIMED}").id

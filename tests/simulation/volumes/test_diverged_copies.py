@@ -20,10 +20,10 @@ from orch_proto.node_pb2 import NodeCall, VolumeReport
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.client_rig import client
+from support.simulation.client_harness import client
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import DOWN_S
-from support.simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
+from support.simulation.node_harness import DOWN_S
+from support.simulation.volume_harness import copies, database, deploy, places, set_node2, simulated, tasks
 
 pytestmark = pytest.mark.slow
 

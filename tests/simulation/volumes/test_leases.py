@@ -27,16 +27,16 @@ from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, S
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_rpc.errors import OrchError, Unavailable
 from support.simulation.cluster import stack
-from support.simulation.lease_rig import OLD, STANDBY, VOLUME, LeaseRig, leased, new_user, now_s
-from support.simulation.node_rig import running_cluster
+from support.simulation.lease_harness import OLD, STANDBY, VOLUME, LeaseHarness, leased, new_user, now_s
+from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
-from support.simulation.volume_rig import database
+from support.simulation.volume_harness import database
 
 
-def simulated(scenario: Callable[[LeaseRig], Awaitable[None]]) -> Callable[[Path], None]:
+def simulated(scenario: Callable[[LeaseHarness], Awaitable[None]]) -> Callable[[Path], None]:
     async def whole(folder: Path) -> None:
-        async with leased(folder) as rig:
-            await scenario(rig)
+        async with leased(folder) as harness:
+            await scenario(harness)
 
     def test(tmp_path: Path) -> None:
         run(whole(tmp_path))
@@ -44,281 +44,291 @@ def simulated(scenario: Callable[[LeaseRig], Awaitable[None]]) -> Callable[[Path
     return test
 
 
-async def mark_down(rig: LeaseRig, node_id: str) -> None:
-    await rig.edit(Node, node_id, lambda node: setattr(node.status, "state", NODE_STATE_DOWN))
+async def mark_down(harness: LeaseHarness, node_id: str) -> None:
+    await harness.edit(Node, node_id, lambda node: setattr(node.status, "state", NODE_STATE_DOWN))
 
 
-def trouble(rig: LeaseRig) -> str:
-    return "".join(each.why for each in rig.failovers.troubles)
+def trouble(harness: LeaseHarness) -> str:
+    return "".join(each.why for each in harness.failovers.troubles)
 
 
 @simulated
-async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(rig: LeaseRig) -> None:
+async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(harness: LeaseHarness) -> None:
     """When the node returns, its users stay fenced, and its mark goes with the last of them."""
-    rig.cut()
+    harness.cut()
     await asyncio.sleep(55)
-    assert rig.answers()
+    assert harness.answers()
     await asyncio.sleep(15)
-    assert (rig.answers(), rig.copy.state) == (False, CURRENT)
-    assert "the lease of volume data has ended" in rig.users[0].tracker.status.notice
+    assert (harness.answers(), harness.copy.state) == (False, CURRENT)
+    assert "the lease of volume data has ended" in harness.users[0].tracker.status.notice
     await asyncio.sleep(20)
-    assert rig.copy.state == DIVERGED
-    rig.connect()
+    assert harness.copy.state == DIVERGED
+    harness.connect()
     await asyncio.sleep(20)
-    rig.users.clear()
+    harness.users.clear()
     await asyncio.sleep(20)
-    requests = rig.requests
+    requests = harness.requests
     await asyncio.sleep(60)
-    assert (rig.requests, rig.copy.is_leased) == (requests, False)
+    assert (harness.requests, harness.copy.is_leased) == (requests, False)
 
 
 @simulated
-async def test_a_new_leader_counts_from_its_election(rig: LeaseRig) -> None:
+async def test_a_new_leader_counts_from_its_election(harness: LeaseHarness) -> None:
     """It cannot know when its predecessor last renewed the lease."""
-    rig.cut()
+    harness.cut()
     await asyncio.sleep(70)
-    rig.elect()
+    harness.elect()
     elected_s = now_s()
     await asyncio.sleep(90)
-    assert (rig.failed_over_s or 0) >= elected_s + 75
+    assert (harness.failed_over_s or 0) >= elected_s + 75
 
 
 @simulated
-async def test_a_leader_without_a_quorum_renews_nothing(rig: LeaseRig) -> None:
+async def test_a_leader_without_a_quorum_renews_nothing(harness: LeaseHarness) -> None:
     """The next renewal resumes the service. Health checks do not count the time between."""
-    rig.engine.has_quorum = False
+    harness.engine.has_quorum = False
     await asyncio.sleep(65)
-    assert not rig.answers()
-    rig.engine.has_quorum = True
+    assert not harness.answers()
+    harness.engine.has_quorum = True
     await asyncio.sleep(2)
-    tracker = rig.users[0].tracker
-    assert (rig.answers(), tracker.status.notice) == (True, "")
+    tracker = harness.users[0].tracker
+    assert (harness.answers(), tracker.status.notice) == (True, "")
     assert tracker.frozen_s() > 0
 
 
 @simulated
-async def test_a_deposed_leader_neither_renews_nor_promotes(rig: LeaseRig) -> None:
+async def test_a_deposed_leader_neither_renews_nor_promotes(harness: LeaseHarness) -> None:
     """Its read barrier succeeds, as that of any follower does."""
-    rig.log.term += 1
+    harness.log.term += 1
     await asyncio.sleep(120)
-    assert (rig.answers(), rig.copy.state) == (False, CURRENT)
+    assert (harness.answers(), harness.copy.state) == (False, CURRENT)
 
 
 @simulated
-async def test_a_late_answer_does_not_extend_the_lease(rig: LeaseRig) -> None:
+async def test_a_late_answer_does_not_extend_the_lease(harness: LeaseHarness) -> None:
     """The node counts from when it asked."""
-    rig.delay_s = 20
-    rig.connect()
+    harness.delay_s = 20
+    harness.connect()
     asked_s = now_s()
     await asyncio.sleep(45)
-    assert rig.fences["first"] == pytest.approx(asked_s + 60, abs=0.1)
+    assert harness.fences["first"] == pytest.approx(asked_s + 60, abs=0.1)
 
 
 @simulated
-async def test_a_standby_that_is_too_old_is_not_promoted(rig: LeaseRig) -> None:
+async def test_a_standby_that_is_too_old_is_not_promoted(harness: LeaseHarness) -> None:
     """The time until the lease's end counts, and the node can still come back."""
     await asyncio.sleep(250)
-    rig.cut()
+    harness.cut()
     await asyncio.sleep(100)
-    assert rig.copy.state == CURRENT
-    assert "max_loss is 5m" in trouble(rig)
-    rig.connect()
+    assert harness.copy.state == CURRENT
+    assert "max_loss is 5m" in trouble(harness)
+    harness.connect()
     await asyncio.sleep(3)
-    assert (rig.answers(), trouble(rig)) == (True, "")
+    assert (harness.answers(), trouble(harness)) == (True, "")
 
 
 @pytest.mark.long
 @simulated
-async def test_a_standby_that_is_down_is_not_promoted(rig: LeaseRig) -> None:
+async def test_a_standby_that_is_down_is_not_promoted(harness: LeaseHarness) -> None:
     """The status says so."""
-    await mark_down(rig, STANDBY)
-    rig.cut()
+    await mark_down(harness, STANDBY)
+    harness.cut()
     await asyncio.sleep(100)
-    assert (rig.copy.state, trouble(rig)) == (CURRENT, "its standby is on node1, which is down")
+    assert (harness.copy.state, trouble(harness)) == (CURRENT, "its standby is on node1, which is down")
 
 
 @pytest.mark.long
 @simulated
-async def test_renewals_resume_after_a_failed_failover(rig: LeaseRig) -> None:
+async def test_renewals_resume_after_a_failed_failover(harness: LeaseHarness) -> None:
     """The reason is shown until then."""
-    rig.failure = Unavailable("cannot fail over", "the pool is full")
-    rig.cut()
+    harness.failure = Unavailable("cannot fail over", "the pool is full")
+    harness.cut()
     await asyncio.sleep(100)
-    assert trouble(rig) == "the pool is full"
-    rig.connect()
+    assert trouble(harness) == "the pool is full"
+    harness.connect()
     await asyncio.sleep(30)
-    assert (rig.answers(), rig.copy.state, trouble(rig)) == (True, CURRENT, "")
+    assert (harness.answers(), harness.copy.state, trouble(harness)) == (True, CURRENT, "")
 
 
 @simulated
-async def test_a_manual_failover_waits_for_a_node_that_still_asks(rig: LeaseRig) -> None:
+async def test_a_manual_failover_waits_for_a_node_that_still_asks(harness: LeaseHarness) -> None:
     """After that, its hold alone keeps the renewals away, even from another leader."""
-    async with rig.leases.end([VOLUME]):
-        assert not rig.answers()
-        await rig.edit(VolumeCopy, rig.copy.id, lambda copy: setattr(copy.hold, "is_failover", True))
-    rig.elect()
-    rig.connect()
+    async with harness.leases.end([VOLUME]):
+        assert not harness.answers()
+        await harness.edit(VolumeCopy, harness.copy.id, lambda copy: setattr(copy.hold, "is_failover", True))
+    harness.elect()
+    harness.connect()
     await asyncio.sleep(20)
-    assert not rig.answers()
+    assert not harness.answers()
 
 
 @pytest.mark.long
 @simulated
-async def test_a_restart_of_the_daemon_may_take_minutes(rig: LeaseRig) -> None:
+async def test_a_restart_of_the_daemon_may_take_minutes(harness: LeaseHarness) -> None:
     """Nothing fails over meanwhile, and the next daemon gets the lease back."""
-    await rig.node.hand_back()
-    rig.kill_daemon()
-    await mark_down(rig, OLD)
+    await harness.node.hand_back()
+    harness.kill_daemon()
+    await mark_down(harness, OLD)
     await asyncio.sleep(200)
-    assert (rig.answers(), rig.copy.state) == (True, CURRENT)
-    assert "may still be serving" in trouble(rig)
-    rig.start_daemon()
-    rig.connect()
+    assert (harness.answers(), harness.copy.state) == (True, CURRENT)
+    assert "may still be serving" in trouble(harness)
+    harness.start_daemon()
+    harness.connect()
     await asyncio.sleep(3)
-    assert rig.copy.is_leased
+    assert harness.copy.is_leased
 
 
 @simulated
-async def test_a_daemon_that_was_killed_neither_ends_nor_extends_the_lease(rig: LeaseRig) -> None:
+async def test_a_daemon_that_was_killed_neither_ends_nor_extends_the_lease(harness: LeaseHarness) -> None:
     """A task that it starts without a leader has the same deadline, and none if the deadline is unknown."""
-    deadline_s = rig.fences["first"]
-    rig.start_daemon()
-    rig.users.append(new_user("second"))
-    await rig.node.fence_before_start(rig.users[-1])
+    deadline_s = harness.fences["first"]
+    harness.start_daemon()
+    harness.users.append(new_user("second"))
+    await harness.node.fence_before_start(harness.users[-1])
     await asyncio.sleep(1)
-    assert rig.fences == {"first": deadline_s, "second": deadline_s}
-    (rig._folder / "saved").unlink()
-    rig.start_daemon()
+    assert harness.fences == {"first": deadline_s, "second": deadline_s}
+    (harness._folder / "saved").unlink()
+    harness.start_daemon()
     await asyncio.sleep(1)
-    assert not rig.answers()
+    assert not harness.answers()
 
 
 @pytest.mark.long
 @simulated
-async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(rig: LeaseRig) -> None:
+async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(harness: LeaseHarness) -> None:
     """A migration may take minutes, and may never get to end its pause."""
-    pause = rig.leases.paused("cannot migrate")
+    pause = harness.leases.paused("cannot migrate")
     await pause.__aenter__()
-    rig.engine.has_quorum = False
+    harness.engine.has_quorum = False
     await asyncio.sleep(300)
-    assert (rig.fences["first"], rig.copy.is_leased) == (math.inf, False)
-    rig.engine.has_quorum = True
-    rig.elect()
-    rig.connect()
+    assert (harness.fences["first"], harness.copy.is_leased) == (math.inf, False)
+    harness.engine.has_quorum = True
+    harness.elect()
+    harness.connect()
     await asyncio.sleep(3)
-    assert rig.copy.is_leased
+    assert harness.copy.is_leased
     await pause.__aexit__(None, None, None)
 
 
 @simulated
-async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back(rig: LeaseRig) -> None:
+async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back(harness: LeaseHarness) -> None:
     """One manager is down, and the leader's daemon is stopped. It hands over just before the quorum goes with it."""
-    async with rig.leases.paused("cannot stop"):
-        status = rig.engine.status
+    async with harness.leases.paused("cannot stop"):
+        status = harness.engine.status
         others = (Member(98, STANDBY, ""), Member(99, "node2", ""))
-        rig.engine.status = lambda: replace(status(), members=(*status().members, *others))  # type: ignore[method-assign]
-        rig.elect()
-    rig.connect()
+        harness.engine.status = lambda: replace(status(), members=(*status().members, *others))  # type: ignore[method-assign]
+        harness.elect()
+    harness.connect()
     await asyncio.sleep(60)  # the exit is slow
-    assert rig.fences["first"] == math.inf
-    session = rig.attach(STANDBY)
+    assert harness.fences["first"] == math.inf
+    session = harness.attach(STANDBY)
     session.expects_restart = True
     await asyncio.sleep(5)
-    assert rig.fences["first"] == math.inf
-    rig.attach(STANDBY)
+    assert harness.fences["first"] == math.inf
+    harness.attach(STANDBY)
     await asyncio.sleep(5)
-    assert rig.copy.is_leased
+    assert harness.copy.is_leased
 
 
 @simulated
-async def test_a_pause_waits_for_a_node_that_has_yet_to_find_the_new_leader(rig: LeaseRig) -> None:
+async def test_a_pause_waits_for_a_node_that_has_yet_to_find_the_new_leader(harness: LeaseHarness) -> None:
     """The manager that an upgrade stops may be the second in a row."""
-    rig.elect()
-    asyncio.get_running_loop().call_later(2, rig.connect)
-    async with rig.leases.paused("cannot migrate"):
-        assert rig.fences["first"] == math.inf
+    harness.elect()
+    asyncio.get_running_loop().call_later(2, harness.connect)
+    async with harness.leases.paused("cannot migrate"):
+        assert harness.fences["first"] == math.inf
 
 
 @pytest.mark.long
 @simulated
-async def test_a_datastore_that_cannot_write_keeps_the_leases(rig: LeaseRig) -> None:
+async def test_a_datastore_that_cannot_write_keeps_the_leases(harness: LeaseHarness) -> None:
     """A fence is not lifted while its record says that it exists, so a pause is refused."""
-    rig.engine.problem = DatastoreError("etcd is full", "free some space")
+    harness.engine.problem = DatastoreError("etcd is full", "free some space")
     with pytest.raises(Unavailable, match="node0 did not confirm"):
-        async with rig.leases.paused("cannot migrate"):
+        async with harness.leases.paused("cannot migrate"):
             pass
     await asyncio.sleep(120)
-    assert now_s() < rig.fences["first"] < math.inf
+    assert now_s() < harness.fences["first"] < math.inf
 
 
 @pytest.mark.long
 @simulated
-async def test_the_lease_follows_the_policy_and_the_managers(rig: LeaseRig) -> None:
+async def test_the_lease_follows_the_policy_and_the_managers(harness: LeaseHarness) -> None:
     """A node without a lease sends nothing."""
-    await rig.set_policy(0)
+    await harness.set_policy(0)
     await asyncio.sleep(7)
-    requests = rig.requests
+    requests = harness.requests
     await asyncio.sleep(60)
-    assert (rig.fences["first"], rig.copy.is_leased, rig.requests) == (math.inf, False, requests)
-    await rig.set_policy(300_000)
+    assert (harness.fences["first"], harness.copy.is_leased, harness.requests) == (math.inf, False, requests)
+    await harness.set_policy(300_000)
     await asyncio.sleep(3)
-    assert rig.copy.is_leased
-    await rig.edit(Node, "node2", lambda node: setattr(node.spec, "desired_role", NODE_ROLE_WORKER))
+    assert harness.copy.is_leased
+    await harness.edit(Node, "node2", lambda node: setattr(node.spec, "desired_role", NODE_ROLE_WORKER))
     await asyncio.sleep(7)
-    assert (rig.fences["first"], trouble(rig)) == (math.inf, "the cluster has fewer than 3 managers")
+    assert (harness.fences["first"], trouble(harness)) == (math.inf, "the cluster has fewer than 3 managers")
 
 
 @pytest.mark.long
 @simulated
-async def test_a_task_that_could_lift_its_fence_is_refused(rig: LeaseRig) -> None:
+async def test_a_task_that_could_lift_its_fence_is_refused(harness: LeaseHarness) -> None:
     """If it runs already, for example in an old revision, the copy does not count as leased."""
     user = new_user("second")
     user.task.spec.container.cap_add.append("NET_ADMIN")
-    rig.users.append(user)
+    harness.users.append(user)
     with pytest.raises(TaskFailure, match="db has cap_add NET_ADMIN"):
-        await rig.node.fence_before_start(user)
-    rig.start_daemon()
-    rig.connect()
+        await harness.node.fence_before_start(user)
+    harness.start_daemon()
+    harness.connect()
     await asyncio.sleep(70)
-    assert (rig.copy.is_leased, trouble(rig)) == (False, "node0 has not set up its lease")
+    assert (harness.copy.is_leased, trouble(harness)) == (False, "node0 has not set up its lease")
 
 
 @simulated
-async def test_a_pod_has_one_fence(rig: LeaseRig) -> None:
+async def test_a_pod_has_one_fence(harness: LeaseHarness) -> None:
     """It is in the namespace of the first partner, even for the sharer of a sharer."""
     for name, partner in (("second", "first"), ("third", "second")):
-        rig.users.append(new_user(name))
-        rig.users[-1].task.partner_task_id = partner
-        await rig.node.fence_before_start(rig.users[-1])
-    assert list(rig.fences) == ["first"]
+        harness.users.append(new_user(name))
+        harness.users[-1].task.partner_task_id = partner
+        await harness.node.fence_before_start(harness.users[-1])
+    assert list(harness.fences) == ["first"]
 
 
-async def disturb(rig: LeaseRig) -> None:
+async def disturb(harness: LeaseHarness) -> None:
     """Does one thing that can race with a renewal or a failover."""
 
     async def pause() -> None:
-        async with rig.leases.paused("cannot migrate"):
-            await asyncio.sleep(rig.rng.choice((0, 0.02, 3)))
+        async with harness.leases.paused("cannot migrate"):
+            await asyncio.sleep(harness.rng.choice((0, 0.02, 3)))
 
     async def restart() -> None:
-        await rig.node.hand_back()
-        rig.start_daemon()
+        await harness.node.hand_back()
+        harness.start_daemon()
 
     async def start_task() -> None:
-        rig.users[1:] = [new_user(f"task{now_s()}")]
-        rig.fences[rig.users[1].task.id] = 0  # it has no process yet
-        await rig.node.fence_before_start(rig.users[1])
-        if not rig.node._until_ms:
-            rig.fences[rig.users[1].task.id] = math.inf
+        harness.users[1:] = [new_user(f"task{now_s()}")]
+        harness.fences[harness.users[1].task.id] = 0  # it has no process yet
+        await harness.node.fence_before_start(harness.users[1])
+        if not harness.node._until_ms:
+            harness.fences[harness.users[1].task.id] = math.inf
 
     def set_link() -> None:
-        rig.delay_s = rig.rng.choice((0.01, 0.01, 2, 40))
-        rig.engine.has_quorum = rig.rng.random() < 0.8
+        harness.delay_s = harness.rng.choice((0.01, 0.01, 2, 40))
+        harness.engine.has_quorum = harness.rng.random() < 0.8
 
-    steps = [rig.cut, rig.connect, rig.connect, rig.elect, rig.start_daemon, set_link, pause, restart, start_task]
-    steps += [lambda: rig.set_policy(0), lambda: rig.set_policy(10**9), lambda: rig.set_policy(10**9)]
+    steps = [
+        harness.cut,
+        harness.connect,
+        harness.connect,
+        harness.elect,
+        harness.start_daemon,
+        set_link,
+        pause,
+        restart,
+        start_task,
+    ]
+    steps += [lambda: harness.set_policy(0), lambda: harness.set_policy(10**9), lambda: harness.set_policy(10**9)]
     with suppress(ConsensusError, Unavailable):
-        if waiting := rig.rng.choice(steps)():
+        if waiting := harness.rng.choice(steps)():
             await waiting
 
 
@@ -329,13 +339,13 @@ def test_no_order_of_faults_lets_both_sides_answer(tmp_path: Path, seeds: range)
 
     async def scenario(seed: int) -> bool:
         (tmp_path / str(seed)).mkdir()
-        async with leased(tmp_path / str(seed), seed) as rig:
-            await rig.set_policy(10**9)
-            rig.engine.lost_outcomes = 0.3
+        async with leased(tmp_path / str(seed), seed) as harness:
+            await harness.set_policy(10**9)
+            harness.engine.lost_outcomes = 0.3
             for _ in range(40):
-                await disturb(rig)
-                await asyncio.sleep(rig.rng.choice((0, 0.005, 0.015, 0.03, 1, 6, 74, 80)))
-            return rig.copy.state == DIVERGED
+                await disturb(harness)
+                await asyncio.sleep(harness.rng.choice((0, 0.005, 0.015, 0.03, 1, 6, 74, 80)))
+            return harness.copy.state == DIVERGED
 
     outcomes = [run(scenario(seed)) for seed in seeds]
     assert any(outcomes)
@@ -383,7 +393,7 @@ def test_failover_is_refused_where_it_would_not_be_safe() -> None:
     run(scenario())
 
 
-async def add_slots(rig: LeaseRig, count: int, *, is_unconfirmed: bool) -> None:
+async def add_slots(harness: LeaseHarness, count: int, *, is_unconfirmed: bool) -> None:
     """Adds volumes with failover on node2, which asks for no leases."""
 
     def write(transaction: Transaction) -> None:
@@ -395,32 +405,32 @@ async def add_slots(rig: LeaseRig, count: int, *, is_unconfirmed: bool) -> None:
             copy.state, copy.is_unconfirmed = CURRENT, is_unconfirmed
             transaction.create(copy)
 
-    await rig.store.update(write, reason="test")
+    await harness.store.update(write, reason="test")
 
 
 @simulated
-async def test_a_claimed_copy_gets_no_lease(rig: LeaseRig) -> None:
+async def test_a_claimed_copy_gets_no_lease(harness: LeaseHarness) -> None:
     """A worker can claim thousands, and each would cost the leader's event loop time in every renewal."""
-    await add_slots(rig, 1, is_unconfirmed=True)
-    assert not (await rig.leases.answer(rig.attach("node2"), LeaseRequest())).renewed
+    await add_slots(harness, 1, is_unconfirmed=True)
+    assert not (await harness.leases.answer(harness.attach("node2"), LeaseRequest())).renewed
 
 
 @simulated
-async def test_the_cost_of_unleased_copies_is_linear(rig: LeaseRig) -> None:
+async def test_the_cost_of_unleased_copies_is_linear(harness: LeaseHarness) -> None:
     """A team can create them, and every leader would stall on them."""
-    await add_slots(rig, 100, is_unconfirmed=False)
-    with patch.object(rig.store, "find", wraps=rig.store.find) as find:
+    await add_slots(harness, 100, is_unconfirmed=False)
+    with patch.object(harness.store, "find", wraps=harness.store.find) as find:
         await asyncio.sleep(1)
     assert 100 < find.call_count < 3000
 
 
 @simulated
-async def test_a_renewal_of_many_copies_shares_the_event_loop(rig: LeaseRig) -> None:
+async def test_a_renewal_of_many_copies_shares_the_event_loop(harness: LeaseHarness) -> None:
     """With names full of numbers, a team's copies would block it for longer than an election timeout."""
-    await add_slots(rig, 100, is_unconfirmed=False)
-    rig.stop()
-    with patch.object(rig.store, "find", wraps=rig.store.find) as find:
-        renewal = asyncio.create_task(rig.leases.answer(rig.attach("node2"), LeaseRequest()))
+    await add_slots(harness, 100, is_unconfirmed=False)
+    harness.stop()
+    with patch.object(harness.store, "find", wraps=harness.store.find) as find:
+        renewal = asyncio.create_task(harness.leases.answer(harness.attach("node2"), LeaseRequest()))
         await asyncio.sleep(0)
         assert find.call_count < 200
         assert len((await renewal).renewed) == 100
@@ -428,50 +438,50 @@ async def test_a_renewal_of_many_copies_shares_the_event_loop(rig: LeaseRig) -> 
 
 
 @simulated
-async def test_a_failover_searches_its_group_in_a_thread(rig: LeaseRig) -> None:
+async def test_a_failover_searches_its_group_in_a_thread(harness: LeaseHarness) -> None:
     """A team decides how long that takes, and every leader would stall until the node returns."""
     in_thread = []
 
     def search(reader: StoreReader, volume: str) -> StandbyGroup:
-        in_thread.append(rig.store._view.frozen is not None)
+        in_thread.append(harness.store._view.frozen is not None)
         return group_of(reader, volume)
 
     with patch("orch_manager.standbys.failovers.group_of", search):
-        rig.cut()
+        harness.cut()
         await asyncio.sleep(120)
-    assert rig.failed_over_s
+    assert harness.failed_over_s
     assert set(in_thread) == {True}
 
 
 @simulated
-async def test_a_renewal_during_the_search_for_the_group_prevents_the_failover(rig: LeaseRig) -> None:
-    read = rig.store.read_in_thread
+async def test_a_renewal_during_the_search_for_the_group_prevents_the_failover(harness: LeaseHarness) -> None:
+    read = harness.store.read_in_thread
 
     async def slow_read(owner: str, function: Callable[[], object]) -> object:
         result = await read(owner, function)
         if isinstance(result, StandbyGroup):
-            rig.connect()
+            harness.connect()
             await asyncio.sleep(10)
         return result
 
-    with patch.object(rig.store, "read_in_thread", slow_read):
-        rig.cut()
+    with patch.object(harness.store, "read_in_thread", slow_read):
+        harness.cut()
         await asyncio.sleep(200)
-    assert (rig.failed_over_s, rig.answers()) == (None, True)
+    assert (harness.failed_over_s, harness.answers()) == (None, True)
 
 
 @simulated
-async def test_a_pause_searches_the_copies_in_a_thread(rig: LeaseRig) -> None:
+async def test_a_pause_searches_the_copies_in_a_thread(harness: LeaseHarness) -> None:
     """Each node can claim thousands of them."""
-    with patch.object(rig.store, "read_in_thread", side_effect=LookupError), pytest.raises(LookupError):
-        await rig.leases._lift_all()
+    with patch.object(harness.store, "read_in_thread", side_effect=LookupError), pytest.raises(LookupError):
+        await harness.leases._lift_all()
 
 
 @simulated
-async def test_a_node_gets_no_more_leases_than_it_may_report(rig: LeaseRig) -> None:
+async def test_a_node_gets_no_more_leases_than_it_may_report(harness: LeaseHarness) -> None:
     """Its marks survive a reboot, so the leader would refuse each of its sessions from then on."""
-    rig.cut()
-    session = rig.attach(OLD)
+    harness.cut()
+    session = harness.attach(OLD)
     others = [f"other{number}" for number in range(defaults.FOUND_VOLUME_COPIES)]
     for marked, renewed in ((others, []), (others[1:], [VOLUME]), ([*others[1:], VOLUME], [VOLUME])):
-        assert (await rig.leases.answer(session, LeaseRequest(marked=marked))).renewed == renewed
+        assert (await harness.leases.answer(session, LeaseRequest(marked=marked))).renewed == renewed

@@ -12,9 +12,9 @@ from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Volume
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
+from support.simulation.volume_harness import copies, database, deploy, places, set_node2, simulated, tasks
 
 pytestmark = pytest.mark.slow
 

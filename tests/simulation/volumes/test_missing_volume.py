@@ -9,7 +9,7 @@ from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.volume_rig import simulated, tasks
+from support.simulation.volume_harness import simulated, tasks
 
 
 @simulated

@@ -13,9 +13,9 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.objects_pb2 import VolumeCopy
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.client_rig import client, virtual_clocks  # noqa: F401 -- a fixture
+from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.volume_rig import copies, simulated
+from support.simulation.volume_harness import copies, simulated
 
 pytestmark = pytest.mark.slow
 

@@ -21,10 +21,10 @@ from orch_proto.objects_pb2 import VolumeStandby
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
-from support.simulation.client_rig import client
+from support.simulation.client_harness import client
 from support.simulation.cluster import service as service_spec
-from support.simulation.standby_rig import PERIOD_S, Pools, with_pools
-from support.simulation.volume_rig import database
+from support.simulation.standby_harness import PERIOD_S, Pools, with_pools
+from support.simulation.volume_harness import database
 
 TAKE, RECEIVE = SnapshotCall.STEP_TAKE, SnapshotCall.STEP_RECEIVE
 REPLACE_S = defaults.STANDBY_REPLACE_MS / 1000

@@ -23,8 +23,8 @@ from orch_proto.specs_pb2 import NODE_ROLE_WORKER, NodeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, PUBLISH_MODE_HOST
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.node_rig import DOWN_S
-from support.simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
+from support.simulation.node_harness import DOWN_S
+from support.simulation.volume_harness import copies, database, deploy, places, set_node2, simulated, tasks
 
 pytestmark = pytest.mark.slow
 

@@ -26,8 +26,8 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_VOLUME_COPY
 from orch_rpc.errors import InvalidArgument
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import DOWN_S
-from support.simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
+from support.simulation.node_harness import DOWN_S
+from support.simulation.volume_harness import copies, database, deploy, places, set_node2, simulated, tasks
 
 
 def job(name: str = "backup", *, volume: str = "data", on: str = "") -> ServiceSpec:

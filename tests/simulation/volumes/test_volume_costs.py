@@ -23,11 +23,11 @@ from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
-from support.simulation.backup_rig import Rig, with_target
+from support.simulation.backup_harness import Harness, with_target
 from support.simulation.cluster import SimulatedCluster
 from support.simulation.costs import assert_no_growth, lines_run
 from support.simulation.virtual_time import run
-from support.simulation.volume_rig import database, simulated
+from support.simulation.volume_harness import database, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -63,31 +63,31 @@ async def test_a_long_prune_shares_the_event_loop(cluster: SimulatedCluster) -> 
 
 
 @with_target
-async def test_the_cost_of_a_group_is_linear_in_a_tasks_mounts(rig: Rig) -> None:
+async def test_the_cost_of_a_group_is_linear_in_a_tasks_mounts(harness: Harness) -> None:
     spec = database(volume="shop_data", on="node2")
     for number in range(29):
         spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"shop_{number}", target=f"/{number}")
-    await rig.protect(spec)
+    await harness.protect(spec)
     with patch.object(volume_copies, "expand", wraps=expand) as expanded:
-        assert len(group_of(rig.cluster.store, "cannot save it", "shop_data").generations) == 30
+        assert len(group_of(harness.cluster.store, "cannot save it", "shop_data").generations) == 30
     assert expanded.call_count < 30 * 30
 
 
 @with_target
-async def test_a_group_that_no_backup_can_describe_is_refused_with_advice(rig: Rig) -> None:
+async def test_a_group_that_no_backup_can_describe_is_refused_with_advice(harness: Harness) -> None:
     spec = database(volume="shop_data", on="node2")
     for number in range(100):
         spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"shop_{number}", target=f"/{number}")
-    await rig.protect(spec)
-    assert "more than 100 volumes" in str(rig.record())
+    await harness.protect(spec)
+    assert "more than 100 volumes" in str(harness.record())
 
 
 @with_target
-async def test_groups_are_not_searched_in_the_reserved_threads(rig: Rig) -> None:
+async def test_groups_are_not_searched_in_the_reserved_threads(harness: Harness) -> None:
     """All of a team's volumes can be due at once, and writes and failovers need those threads."""
-    await rig.set_target()
+    await harness.set_target()
     with patch.object(Store, "read_in_thread", side_effect=LookupError) as read, pytest.raises(LookupError):
-        await rig.control.backups.operations.find_group("shop_data")
+        await harness.control.backups.operations.find_group("shop_data")
     owner, _ = read.call_args.args
     assert owner
 

@@ -32,11 +32,11 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.node_rig import DOWN_S, node, running_cluster
+from support.simulation.node_harness import DOWN_S, node, running_cluster
 from support.simulation.reports import snapshot
-from support.simulation.team_rig import DEPLOYER, call_as
+from support.simulation.team_harness import DEPLOYER, call_as
 from support.simulation.virtual_time import run
-from support.simulation.volume_rig import database, places, set_node2, tasks
+from support.simulation.volume_harness import database, places, set_node2, tasks
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def shop(*services: ServiceSpec, **volumes: dict[str, Any]) -> StackSpec:
     return spec
 
 
-class Rig:
+class Harness:
     """Three nodes whose transfers are a model. The volume `data` of shop_db is on node2."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -119,14 +119,14 @@ class Rig:
         await asyncio.sleep(20)
 
 
-def with_rig(scenario: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
+def with_harness(scenario: Callable[[Harness], Awaitable[None]]) -> Callable[[], None]:
     async def whole() -> None:
         with patch("orch_manager.server.process.keep_standbys", AsyncMock()):
-            rig = Rig(await running_cluster(1, stack(database(on="node2")), nodes=3))
-            await rig.deploy(shop(data={}))
-            with patch.object(TransferStreams, "open", rig.open):
-                await scenario(rig)
-            await rig.cluster.finish()
+            harness = Harness(await running_cluster(1, stack(database(on="node2")), nodes=3))
+            await harness.deploy(shop(data={}))
+            with patch.object(TransferStreams, "open", harness.open):
+                await scenario(harness)
+            await harness.cluster.finish()
 
     def test() -> None:
         run(whole())
@@ -134,175 +134,175 @@ def with_rig(scenario: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
     return test
 
 
-@with_rig
-async def test_a_copy_follows_its_policy_in_both_directions(rig: Rig) -> None:
+@with_harness
+async def test_a_copy_follows_its_policy_in_both_directions(harness: Harness) -> None:
     """The deploy says so first. A rollback and the removal of the stack convert nothing."""
-    first, second, third = await rig.deploy(shop(data=STANDBY))
+    first, second, third = await harness.deploy(shop(data=STANDBY))
     assert ("asynchronous" in first, "35 to 50 %" in second, "users are stopped" in third) == (True, True, True)
-    assert rig.copy().is_subvolume
-    task_id = rig.task_id()
-    assert not await rig.deploy(shop(data=STANDBY))
-    await rig.deploy(StackSpec(name="shop"), rollback={"to_version": 2})
-    assert (policies_of(rig.cluster.store, "data").standby_ms, rig.task_id()) == (60_000, task_id)
-    assert "to a plain directory" in (await rig.deploy(shop(data={})))[-1]
-    assert not rig.copy().is_subvolume
-    assert not await rig.problems()
-    await rig.deploy(shop(data=BTRFS))
-    await rig.cluster.remove("shop")
+    assert harness.copy().is_subvolume
+    task_id = harness.task_id()
+    assert not await harness.deploy(shop(data=STANDBY))
+    await harness.deploy(StackSpec(name="shop"), rollback={"to_version": 2})
+    assert (policies_of(harness.cluster.store, "data").standby_ms, harness.task_id()) == (60_000, task_id)
+    assert "to a plain directory" in (await harness.deploy(shop(data={})))[-1]
+    assert not harness.copy().is_subvolume
+    assert not await harness.problems()
+    await harness.deploy(shop(data=BTRFS))
+    await harness.cluster.remove("shop")
     await asyncio.sleep(30)
-    assert rig.copy().is_subvolume
+    assert harness.copy().is_subvolume
 
 
-@with_rig
-async def test_a_failure_stops_the_users_at_most_once(rig: Rig) -> None:
+@with_harness
+async def test_a_failure_stops_the_users_at_most_once(harness: Harness) -> None:
     """A lack of room stops nobody, and is retried. After a stop, not even a new leader tries again, but a user can."""
-    task_id = rig.task_id()
-    rig.is_full = rig.damages = True
-    await rig.deploy(shop(data=BTRFS))
-    assert "the disk is full" in (await rig.problems())["data"].cause
-    assert rig.task_id() == task_id
-    rig.is_full = False
+    task_id = harness.task_id()
+    harness.is_full = harness.damages = True
+    await harness.deploy(shop(data=BTRFS))
+    assert "the disk is full" in (await harness.problems())["data"].cause
+    assert harness.task_id() == task_id
+    harness.is_full = False
     await asyncio.sleep(60)
-    assert rig.task_id() != task_id
-    task_id = rig.task_id()
-    rig.damages = False
-    await rig.elect()
-    problem = (await rig.problems())["data"]
+    assert harness.task_id() != task_id
+    task_id = harness.task_id()
+    harness.damages = False
+    await harness.elect()
+    problem = (await harness.problems())["data"]
     assert "differs from the original" in problem.cause
     assert "orch volume move data node2" in problem.advice
-    assert (rig.task_id(), rig.copy().is_subvolume) == (task_id, False)
-    api = rig.cluster.manager.control.transfers
+    assert (harness.task_id(), harness.copy().is_subvolume) == (task_id, False)
+    api = harness.cluster.manager.control.transfers
     streams = TransferStreams(api.registry, api.broker)
     request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node2")
     assert [each async for each in streams.run(api.transfer(streams, request).run(None))]
-    assert rig.copy().is_subvolume
-    assert not await rig.problems()
+    assert harness.copy().is_subvolume
+    assert not await harness.problems()
 
 
 @pytest.mark.long
-@with_rig
-async def test_a_conversion_waits_for_a_release_and_for_its_node(rig: Rig) -> None:
+@with_harness
+async def test_a_conversion_waits_for_a_release_and_for_its_node(harness: Harness) -> None:
     """The stop could fail another service's release, and a paused node would not start the users again."""
-    task_id = rig.task_id()
-    await rig.deploy(shop(database(), web := database("web", volume="files"), data={}))
+    task_id = harness.task_id()
+    await harness.deploy(shop(database(), web := database("web", volume="files"), data={}))
     web.task.container.image, web.update.monitor_ms = "web:2", 60_000
-    await rig.deploy(shop(database(), web, data=BTRFS), 40)
-    assert "release" in (await rig.problems())["data"].cause
-    await set_node2(rig.cluster, "PAUSE")
+    await harness.deploy(shop(database(), web, data=BTRFS), 40)
+    assert "release" in (await harness.problems())["data"].cause
+    await set_node2(harness.cluster, "PAUSE")
     await asyncio.sleep(60)
-    assert "could not start again" in (await rig.problems())["data"].cause
-    assert rig.task_id() == task_id
-    await set_node2(rig.cluster, "ACTIVE")
+    assert "could not start again" in (await harness.problems())["data"].cause
+    assert harness.task_id() == task_id
+    await set_node2(harness.cluster, "ACTIVE")
     await asyncio.sleep(100)
-    assert rig.copy().is_subvolume
+    assert harness.copy().is_subvolume
 
 
-@with_rig
-async def test_a_standby_needs_all_volumes_of_a_task_in_one_place(rig: Rig) -> None:
+@with_harness
+async def test_a_standby_needs_all_volumes_of_a_task_in_one_place(harness: Harness) -> None:
     """Removing it from only one of them is refused too."""
     both = database()
     both.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
     with pytest.raises(FailedPrecondition, match="give wal a standby too"):
-        await rig.deploy(shop(both, data=STANDBY, wal={}))
+        await harness.deploy(shop(both, data=STANDBY, wal={}))
     everywhere = database("agent")
     getattr(everywhere.mode, "global").SetInParent()
     with pytest.raises(FailedPrecondition, match="has a standby, but service shop_agent is global"):
-        await rig.deploy(shop(database(), everywhere, data=STANDBY))
-    await rig.deploy(shop(both, data=STANDBY, wal=STANDBY), 0)
+        await harness.deploy(shop(database(), everywhere, data=STANDBY))
+    await harness.deploy(shop(both, data=STANDBY, wal=STANDBY), 0)
     with pytest.raises(FailedPrecondition, match="give data a standby too"):
-        await rig.deploy(shop(both, data={}, wal=STANDBY))
+        await harness.deploy(shop(both, data={}, wal=STANDBY))
 
 
 @pytest.mark.long
-@with_rig
-async def test_nodes_without_btrfs(rig: Rig) -> None:
+@with_harness
+async def test_nodes_without_btrfs(harness: Harness) -> None:
     """The plan names them. An existing volume keeps running there, and a new one goes elsewhere or waits."""
-    await rig.without_btrfs(0, 2)
-    task_id = rig.task_id()
+    await harness.without_btrfs(0, 2)
+    task_id = harness.task_id()
     services = database(), database("new", 2, volume="fresh-{{.Task.Slot}}")
-    warnings = " ".join(await rig.deploy(shop(*services, data=BTRFS, **{"fresh-{{.Task.Slot}}": STANDBY})))
+    warnings = " ".join(await harness.deploy(shop(*services, data=BTRFS, **{"fresh-{{.Task.Slot}}": STANDBY})))
     assert "data is on node2, which has no btrfs (btrfs-progs is missing)" in warnings
     assert "no second node has btrfs" in warnings
-    assert (rig.task_id(), places(rig.cluster, "new")) == (task_id, ["node1", "node1"])
+    assert (harness.task_id(), places(harness.cluster, "new")) == (task_id, ["node1", "node1"])
     pinned = database("pinned", volume="third", on="node0")
-    assert "will wait" in " ".join(await rig.deploy(shop(database(), pinned, data={}, third=BTRFS)))
-    assert "no btrfs for volume third" in tasks(rig.cluster, "pinned")[0].status.message
+    assert "will wait" in " ".join(await harness.deploy(shop(database(), pinned, data={}, third=BTRFS)))
+    assert "no btrfs for volume third" in tasks(harness.cluster, "pinned")[0].status.message
 
 
-@with_rig
-async def test_the_label_of_failover_needs_a_standby(rig: Rig) -> None:
+@with_harness
+async def test_the_label_of_failover_needs_a_standby(harness: Harness) -> None:
     """It is refused also for a volume that has no record yet."""
     write = partial(write_policy_labels, labels={"new": {"orch.failover": "5m"}}, ids=IdSource(), what="no")
     with pytest.raises(InvalidArgument, match="it needs a standby"):
-        await rig.cluster.store.update(write, reason="labels")
+        await harness.cluster.store.update(write, reason="labels")
 
 
-@with_rig
-async def test_a_node_that_is_down_comes_before_other_constraints(rig: Rig) -> None:
+@with_harness
+async def test_a_node_that_is_down_comes_before_other_constraints(harness: Harness) -> None:
     """The volume has no standby because of that node, and not because the others were never meant to have it."""
     service = database()
     service.task.placement.constraints.append("node.hostname!=node0")
-    await rig.deploy(shop(service, data=STANDBY))
-    rig.cluster.agents[1].connected = False
+    await harness.deploy(shop(service, data=STANDBY))
+    harness.cluster.agents[1].connected = False
     await asyncio.sleep(120)
     with pytest.raises(FailedPrecondition, match=r"take it: node1 is not ready.*activate node1 or bring it back"):
-        suitable_targets(rig.cluster.store, "no", ["data"], "node2", for_standby=True)
+        suitable_targets(harness.cluster.store, "no", ["data"], "node2", for_standby=True)
 
 
-@with_rig
-async def test_the_advice_for_a_failover_is_possible(rig: Rig) -> None:
+@with_harness
+async def test_the_advice_for_a_failover_is_possible(harness: Harness) -> None:
     """It is to wait while the lease runs, and a failover only if the standby is within reach."""
-    await rig.deploy(shop(data=STANDBY))
-    await rig.record_standby()
-    rig.cluster.agents[2].connected = False
+    await harness.deploy(shop(data=STANDBY))
+    await harness.record_standby()
+    harness.cluster.agents[2].connected = False
     await asyncio.sleep(120)
-    info = await call_as(rig.cluster, ADMIN, "ClusterInfo", ClusterInfoRequest())
+    info = await call_as(harness.cluster, ADMIN, "ClusterInfo", ClusterInfoRequest())
     info.troubled_volumes[0].copy.is_leased = True
-    waiting = {each.name: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
+    waiting = {each.name: each for each in find_problems(replace(snapshot(harness.cluster), info=info))}
     assert "fails over by itself 75 s after node2" in waiting["shop_db"].advice
     assert not any("volume failover" in each.advice + each.command for each in waiting.values())
     info.troubled_volumes[0].copy.standby.node_id = "node2"  # which is down
-    stranded = find_problems(replace(snapshot(rig.cluster), info=info))
+    stranded = find_problems(replace(snapshot(harness.cluster), info=info))
     assert not any("fail" in each.advice + each.command for each in stranded)
     trouble = info.failover_troubles.add(volume="data", node_id="node2", why="why", is_due=True)
     for node_id, command in (("", "backup ls data"), ("node2", "node ls"), ("node1", "volume ls")):
         trouble.standby_node_id = node_id
-        problems = {each.key: each for each in find_problems(replace(snapshot(rig.cluster), info=info))}
+        problems = {each.key: each for each in find_problems(replace(snapshot(harness.cluster), info=info))}
         assert problems["volume/data/failover"].command == f"orch {command}"
         assert ("orch volume failover data" in problems["volume/data/failover"].advice) == (node_id == "node1")
 
 
-@with_rig
-async def test_a_standby_that_has_outlasted_its_key_is_offered(rig: Rig) -> None:
+@with_harness
+async def test_a_standby_that_has_outlasted_its_key_is_offered(harness: Harness) -> None:
     """It is all that is left of the data, so the advice must not be to start empty."""
-    await rig.deploy(shop(data=STANDBY))
-    await rig.record_standby()
-    rig.cluster.agents[2].connected = False
+    await harness.deploy(shop(data=STANDBY))
+    await harness.record_standby()
+    harness.cluster.agents[2].connected = False
     await asyncio.sleep(120)
-    await rig.deploy(shop(data={}))
-    assert "orch volume failover data" in (await rig.problems())["shop_db"].advice
+    await harness.deploy(shop(data={}))
+    assert "orch volume failover data" in (await harness.problems())["shop_db"].advice
 
 
-@with_rig
-async def test_the_status_tells_the_truth_about_a_standby(rig: Rig) -> None:
+@with_harness
+async def test_the_status_tells_the_truth_about_a_standby(harness: Harness) -> None:
     """When its volume's node is down, nothing starts empty, the advice is a failover, and the standby's node stays."""
-    cluster = rig.cluster
-    await rig.deploy(shop(data=STANDBY))
-    assert (await rig.problems())["data"].summary == "has no standby"
-    assert rig.gauges()["orch_standby_overdue"]
+    cluster = harness.cluster
+    await harness.deploy(shop(data=STANDBY))
+    assert (await harness.problems())["data"].summary == "has no standby"
+    assert harness.gauges()["orch_standby_overdue"]
     await cluster.set_team("blog")
-    assert "data" not in await rig.problems(replace(DEPLOYER, team="blog"))
-    await rig.record_standby()
-    assert not await rig.problems()
-    assert not rig.gauges()["orch_standby_overdue"]
+    assert "data" not in await harness.problems(replace(DEPLOYER, team="blog"))
+    await harness.record_standby()
+    assert not await harness.problems()
+    assert not harness.gauges()["orch_standby_overdue"]
     describe(cluster.store, "node2", listed := LocalVolume(name="data"))
-    assert (listed.standby_node, listed.standby_unix_ms) == ("node1", rig.copy().standby.taken_at_unix_ms)
+    assert (listed.standby_node, listed.standby_unix_ms) == ("node1", harness.copy().standby.taken_at_unix_ms)
     assert not check_node_removal(cluster.store, node(cluster, "node1"), "", force=False, rejoin=False)
     await asyncio.sleep(121)
-    assert "standby on node1 that is 2 minutes old" in (await rig.problems())["data"].summary
+    assert "standby on node1 that is 2 minutes old" in (await harness.problems())["data"].summary
     cluster.agents[2].connected = False
     await asyncio.sleep(120)
-    problems = await rig.problems()
+    problems = await harness.problems()
     assert problems["data"].command == "orch volume ls", "the command never loses data"
     assert "orch volume failover data" in problems["data"].advice
     assert "orch volume failover data" in problems["shop_db"].advice
@@ -315,25 +315,25 @@ async def test_the_status_tells_the_truth_about_a_standby(rig: Rig) -> None:
     await set_node2(cluster, "ACTIVE")
 
 
-@with_rig
-async def test_a_new_volume_is_created_on_btrfs(rig: Rig) -> None:
+@with_harness
+async def test_a_new_volume_is_created_on_btrfs(harness: Harness) -> None:
     """The node is told with the task, also for a name with a slot. The first record has the form that it reports."""
     other = database("other")
     other.task.container.mounts[0].source = "new-{{.Task.Slot}}"
-    await rig.deploy(shop(database(on="node2"), other, data={}, **{"new-{{.Task.Slot}}": BTRFS}))
-    (copy,) = copies_of(rig.cluster.store, "new-1")
-    assert (copy.is_subvolume, copy.generation, rig.copy().is_subvolume) == (True, 0, False)
+    await harness.deploy(shop(database(on="node2"), other, data={}, **{"new-{{.Task.Slot}}": BTRFS}))
+    (copy,) = copies_of(harness.cluster.store, "new-1")
+    assert (copy.is_subvolume, copy.generation, harness.copy().is_subvolume) == (True, 0, False)
 
 
-@with_rig
-async def test_an_import_warns_that_it_gives_up_the_standby_of_a_dead_node(rig: Rig) -> None:
+@with_harness
+async def test_an_import_warns_that_it_gives_up_the_standby_of_a_dead_node(harness: Harness) -> None:
     """The standby may have newer data than the archive, so the warning offers a failover instead."""
-    await rig.deploy(shop(data=STANDBY))
-    await rig.record_standby()
-    rig.cluster.agents[2].connected = False
+    await harness.deploy(shop(data=STANDBY))
+    await harness.record_standby()
+    harness.cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 10)
     start = VolumeTransfer(kind=VolumeTransfer.KIND_IMPORT, name="data", target="node0", force=True)
     messages = [TransferVolumeRequest(start=start), TransferVolumeRequest(input={"end_of_data": True})]
-    outputs = rig.cluster.manager.control.transfers.serve(AsyncMock(read=AsyncMock(side_effect=messages)))
+    outputs = harness.cluster.manager.control.transfers.serve(AsyncMock(read=AsyncMock(side_effect=messages)))
     warnings = [output.warning async for output in outputs]
     assert any("orch volume failover data" in warning for warning in warnings)

@@ -25,10 +25,10 @@ from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from support.simulation.agents import Behaviour
-from support.simulation.backup_rig import Nodes
+from support.simulation.backup_harness import Nodes
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.node_rig import DOWN_S
-from support.simulation.volume_rig import copies, database, deploy, places, simulated, tasks
+from support.simulation.node_harness import DOWN_S
+from support.simulation.volume_harness import copies, database, deploy, places, simulated, tasks
 
 PAIR = ("data", "wal")
 

@@ -20,7 +20,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from support.simulation.cluster import MIB, SimulatedCluster
-from support.simulation.volume_rig import database, deploy, places, simulated, tasks
+from support.simulation.volume_harness import database, deploy, places, simulated, tasks
 
 MOVE = Plan("cannot move", ("data",), "node2", "node1", force=False)
 

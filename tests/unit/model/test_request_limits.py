@@ -21,7 +21,7 @@ from orch_rpc.caller_categories import Callers
 from orch_rpc.errors import InvalidArgument
 from orch_rpc.request_parsing import parse_request
 from support.request_fields import field_paths, request_types
-from support.rpc.authorization_rig import AuthorizationHarness, with_harness
+from support.rpc.authorization_harness import AuthorizationHarness, with_harness
 
 UNKNOWN_FIELD = b"\xf8\x7f\x01"
 

@@ -19,7 +19,7 @@ from orch_rpc.certificates import CertificateRole
 from orch_rpc.errors import PermissionDenied, Unauthenticated, Unavailable
 from orch_rpc.method_access import METHODS
 from support.rpc import contract
-from support.rpc.authorization_rig import AuthorizationHarness, with_harness
+from support.rpc.authorization_harness import AuthorizationHarness, with_harness
 from support.rpc.servers import TestCluster
 
 

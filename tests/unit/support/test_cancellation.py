@@ -26,7 +26,7 @@ from orch_proto.objects_pb2 import NodeDescription
 from orch_proto.types_pb2 import TASK_STATE_STARTING
 from orch_rpc.errors import Unavailable, rpc_errors
 from orch_support.cancellation import CancellationGuard, TaskGroup
-from support.agent.worker_rig import ScriptedNode, assigned, cancel_controllers, make_node, make_task
+from support.agent.worker_harness import ScriptedNode, assigned, cancel_controllers, make_node, make_task
 from support.simulation.virtual_time import run
 from support.turns import pass_turns, turns_that_lose_a_cancellation
 

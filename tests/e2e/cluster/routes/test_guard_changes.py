@@ -12,7 +12,7 @@ import pytest
 
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED
-from support.agent.guard_rig import basic
+from support.agent.guard_harness import basic
 from support.cluster.playground_driver import Playground, Result, unique_subnet, wait_for
 from support.cluster.route_lab import Lab, route_lab, service
 from support.cluster.shared_playgrounds import build_test_image, running_playground

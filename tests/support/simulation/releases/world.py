@@ -14,11 +14,11 @@ from orch_proto.dispatcher_pb2 import TrafficReport
 from orch_proto.node_pb2 import TransferredVolume
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
-from support.simulation.client_rig import client
+from support.simulation.client_harness import client
 from support.simulation.releases.nodes import Backend, Facts, Process, ProgramNode
 from support.simulation.releases.relays import Relays
 from support.simulation.releases.stacks import HOST, MONITOR_S, File, Shape
-from support.simulation.shop_rig import Cluster
+from support.simulation.shop_harness import Cluster
 
 _REPORT_S = 5
 _CALM_S = MONITOR_S + 10

@@ -20,7 +20,7 @@ from orch_proto import types_pb2 as types
 from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
 from support.agent.scripted import play
-from support.agent.worker_rig import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
+from support.agent.worker_harness import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
 
 pytestmark = pytest.mark.guarantee("containers run without managers")
 

@@ -19,7 +19,7 @@ from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, ac
 from orch_rpc.errors import PermissionDenied, rpc_errors
 from orch_rpc.method_access import METHODS, Scope
 from support.request_fields import request_types
-from support.rpc.authorization_rig import AuthorizationHarness, with_harness
+from support.rpc.authorization_harness import AuthorizationHarness, with_harness
 
 CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.

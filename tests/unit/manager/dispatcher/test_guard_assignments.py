@@ -14,7 +14,7 @@ from orch_model.ingress.listing import routes_digest
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Cluster, Secret, Service
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, Route
-from support.manager.edge_rig import HOST, Edge, task
+from support.manager.edge_harness import HOST, Edge, task
 
 pytestmark = pytest.mark.guarantee("access rules fail closed")
 

@@ -7,7 +7,7 @@ import pytest
 from orch_agent.network.desired_state import LocalNode, service_on_network
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Cluster, HostCertificate, Node, Service, Task
-from support.manager.edge_rig import HOST, Edge, task
+from support.manager.edge_harness import HOST, Edge, task
 
 
 def test_an_ingress_node_gets_the_service_its_network_and_its_certificate() -> None:

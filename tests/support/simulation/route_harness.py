@@ -21,7 +21,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from support.compose.loading import load
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.team_rig import call_as
+from support.simulation.team_harness import call_as
 from support.simulation.virtual_time import LoopClock, run
 
 ADMIN = Caller(CallerKind.LOCAL)

@@ -12,7 +12,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from support.simulation.shop_rig import Cluster, shop
+from support.simulation.shop_harness import Cluster, shop
 from support.simulation.virtual_time import run
 
 HOST = "shop.test"

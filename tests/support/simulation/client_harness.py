@@ -16,7 +16,7 @@ from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
-from support.simulation.shop_rig import Cluster
+from support.simulation.shop_harness import Cluster
 from support.simulation.virtual_time import LoopClock
 
 

@@ -1,4 +1,4 @@
-"""Guards and clients for the rig of haproxy_rig.py."""
+"""Access rules and clients for the tests that use haproxy_harness.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import Any
 
 from orch_proto.dispatcher_pb2 import AssignedGuard
-from support.agent.haproxy_rig import SHOP, Rig
+from support.agent.haproxy_harness import SHOP, Harness
 
 
 def basic(credentials: str) -> dict[str, str]:
@@ -24,14 +24,14 @@ def passwords(*lines: str, **rest: Any) -> AssignedGuard:
     return AssignedGuard(password_salt="salt", password_digests=digests, **rest)
 
 
-async def close_shop(rig: Rig, guard: AssignedGuard, tasks: Collection[str] = ("web",)) -> None:
-    await rig.assign("web", SHOP, tasks=tasks, guards={SHOP.host: guard}, route_owner="shop")
+async def close_shop(harness: Harness, guard: AssignedGuard, tasks: Collection[str] = ("web",)) -> None:
+    await harness.assign("web", SHOP, tasks=tasks, guards={SHOP.host: guard}, route_owner="shop")
 
 
-async def http2(rig: Rig, host: str, *options: str) -> tuple[int, bytes]:
+async def http2(harness: Harness, host: str, *options: str) -> tuple[int, bytes]:
     """Returns the status and the body that curl gets. The status is 0 if the stream is reset."""
     command = ["curl", "--silent", "--insecure", "--http2", "--noproxy", "*", "--write-out", "%{http_code}"]
-    command += ["--connect-to", f"::127.0.0.1:{rig.options.ports[1]}", *options, f"https://{host}/"]
+    command += ["--connect-to", f"::127.0.0.1:{harness.options.ports[1]}", *options, f"https://{host}/"]
     curl = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output, _ = await curl.communicate()
     return int(output[-3:]), output[:-3]

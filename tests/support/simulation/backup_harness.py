@@ -18,9 +18,9 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.backups import read_backup
 from orch_rpc.errors import Unavailable
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.node_rig import running_cluster
+from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
-from support.simulation.volume_rig import database
+from support.simulation.volume_harness import database
 
 URL = "s3:http://127.0.0.1:9/bucket"
 DATA = "volumes/shop_data"
@@ -41,7 +41,7 @@ class Nodes(TransferStreams):
         yield end, VolumeReport(is_empty=True)
 
 
-class Rig:
+class Harness:
     """The cluster, and what its target holds."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -139,13 +139,13 @@ class Rig:
         return result
 
 
-def with_target(scenario: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
+def with_target(scenario: Callable[[Harness], Awaitable[None]]) -> Callable[[], None]:
     """Runs a test on three nodes. The data of shop_db is on node2."""
 
     async def whole() -> None:
-        rig = Rig(await running_cluster(1, stack(database(volume="shop_data", on="node2")), nodes=3))
-        with patch.object(RelayBroker, "open", rig.open):
-            await scenario(rig)
-            await rig.cluster.finish()
+        harness = Harness(await running_cluster(1, stack(database(volume="shop_data", on="node2")), nodes=3))
+        with patch.object(RelayBroker, "open", harness.open):
+            await scenario(harness)
+            await harness.cluster.finish()
 
     return lambda: run(whole())

@@ -10,7 +10,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Service, Task
 from orch_proto.types_pb2 import TaskState
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.volume_rig import database, tasks
+from support.simulation.volume_harness import database, tasks
 
 
 async def run(cluster: SimulatedCluster, *, with_volume: bool = False) -> Task:

@@ -14,7 +14,7 @@ from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.callers import LOCAL
 from support.simulation.cluster import service, stack
-from support.simulation.team_rig import TeamCluster
+from support.simulation.team_harness import TeamCluster
 from support.simulation.virtual_time import run
 
 

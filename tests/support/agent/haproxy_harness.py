@@ -93,7 +93,7 @@ class Connection:
         return Response(int(words[1]), received, await self.reader.readexactly(int(received.get("content-length", 0))))
 
 
-class Rig:
+class Harness:
     """Stands in for the leader, the network process and the keeper's loop."""
 
     def __init__(self, directory: Path, options: HaproxyOptions) -> None:
@@ -293,17 +293,17 @@ def installed() -> Installation:
 
 
 @asynccontextmanager
-async def running(directory: Path, **options: Any) -> AsyncIterator[Rig]:
-    """Yields a rig without routes."""
+async def running(directory: Path, **options: Any) -> AsyncIterator[Harness]:
+    """Yields a harness without routes."""
     if not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")):
         pytest.skip("haproxy is missing (Debian: haproxy)")
     port = free_ports(2)
-    rig = Rig(directory / "i", replace(HaproxyOptions((port, port + 1), find=installed), **options))
+    harness = Harness(directory / "i", replace(HaproxyOptions((port, port + 1), find=installed), **options))
     try:
         async with asyncio.timeout(100):
-            yield rig
+            yield harness
     finally:
-        await rig.close()
+        await harness.close()
 
 
 def route(name: str, **fields: Any) -> Route:
@@ -314,11 +314,11 @@ def route(name: str, **fields: Any) -> Route:
 SHOP = route("shop.test")
 
 
-def with_rig(**options: Any) -> Callable[[Callable[[Rig], Awaitable[None]]], Callable[..., None]]:
-    def decorate(test: Callable[[Rig], Awaitable[None]]) -> Callable[..., None]:
+def with_harness(**options: Any) -> Callable[[Callable[[Harness], Awaitable[None]]], Callable[..., None]]:
+    def decorate(test: Callable[[Harness], Awaitable[None]]) -> Callable[..., None]:
         async def run(directory: Path) -> None:
-            async with running(directory, **options) as rig:
-                await test(rig)
+            async with running(directory, **options) as harness:
+                await test(harness)
 
         @functools.wraps(test)
         def wrapper(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -10,7 +10,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Destination, Notification
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import running_cluster
+from support.simulation.node_harness import running_cluster
 
 GOOD, BAD = "https://good.example/secret", "https://bad.example/secret"
 

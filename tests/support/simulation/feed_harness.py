@@ -51,8 +51,8 @@ def task(of: Service, slot: int, node_id: str) -> Task:
 class Reader:
     """A node at the other end of the leader's sender."""
 
-    def __init__(self, rig: Rig, node_id: str) -> None:
-        self.rig, self.node_id = rig, node_id
+    def __init__(self, harness: Harness, node_id: str) -> None:
+        self.harness, self.node_id = harness, node_id
         self.agent = Assignments()
         self.is_reading = asyncio.Event()
         self.is_reading.set()
@@ -63,10 +63,10 @@ class Reader:
 
     async def attach(self) -> None:
         self.detach()
-        node = self.rig.store.get(Node, self.node_id) or Node()
+        node = self.harness.store.get(Node, self.node_id) or Node()
         description, digests = copy.deepcopy(node.description), self.agent.topic_digests()
-        self.session = await self.rig.registry.register(self.node_id, description, "", 0, topic_digests=digests)
-        self.stream = _Stream(self.rig.registry, self.session, self, self)  # type: ignore[arg-type]  # no managers
+        self.session = await self.harness.registry.register(self.node_id, description, "", 0, topic_digests=digests)
+        self.stream = _Stream(self.harness.registry, self.session, self, self)  # type: ignore[arg-type]  # no managers
         self.sender = asyncio.create_task(self.stream._send())
 
     def detach(self) -> None:
@@ -75,7 +75,7 @@ class Reader:
             if sender.done():
                 sender.result()
             sender.cancel()
-            self.rig.registry.unregister(self.session)
+            self.harness.registry.unregister(self.session)
             self.agent.reset()
 
     def addresses(self) -> list[str]:
@@ -84,15 +84,15 @@ class Reader:
     async def write(self, message: ManagerMessage) -> None:
         await self.is_reading.wait()
         self.received.append(message)
-        self.rig.order.append(self.node_id)
+        self.harness.order.append(self.node_id)
         self.drained += message.traffic_drained.task_ids
         if message.HasField("assignments") and (delta := self.agent.apply(message.assignments)) is not None:
             self.on_delta(delta)
             if message.assignments.confirm:
-                self.rig.registry.distributor.confirmed(self.session, message.assignments.results_in)
+                self.harness.registry.distributor.confirmed(self.session, message.assignments.results_in)
 
 
-class Rig:
+class Harness:
     """The leader and its nodes, by ID."""
 
     def __init__(self, nodes: int) -> None:
@@ -146,23 +146,23 @@ def node_id_of(number: int) -> str:
 
 
 @asynccontextmanager
-async def attached(nodes: int, *items: StoreObject) -> AsyncIterator[Rig]:
+async def attached(nodes: int, *items: StoreObject) -> AsyncIterator[Harness]:
     """Yields a cluster with these objects, once all nodes have their assignments."""
-    rig = Rig(nodes)
-    await rig.store.start()
-    await rig.create(Cluster(id="cluster", spec={"dispatcher": {"heartbeat_period_ms": HEARTBEAT_PERIOD_MAX_MS}}))
-    await rig.create(
+    harness = Harness(nodes)
+    await harness.store.start()
+    await harness.create(Cluster(id="cluster", spec={"dispatcher": {"heartbeat_period_ms": HEARTBEAT_PERIOD_MAX_MS}}))
+    await harness.create(
         *(
             Node(id=node_id, description={"hostname": f"host{n}", "data_path_address": f"192.0.2.{n + 1}"})
-            for n, node_id in enumerate(rig.nodes)
+            for n, node_id in enumerate(harness.nodes)
         ),
         *items,
     )
-    await rig.new_term()
+    await harness.new_term()
     try:
-        await asyncio.gather(*(node.attach() for node in rig.nodes.values()))
-        await rig.settle()
-        yield rig
+        await asyncio.gather(*(node.attach() for node in harness.nodes.values()))
+        await harness.settle()
+        yield harness
     finally:
-        await rig.resign()
-        await rig.store.stop()
+        await harness.resign()
+        await harness.store.stop()

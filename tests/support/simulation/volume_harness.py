@@ -12,7 +12,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
 from support.simulation.cluster import SimulatedCluster, service, stack
-from support.simulation.node_rig import running_cluster
+from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
 
 

@@ -16,9 +16,9 @@ from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, S
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby
 from orch_proto.specs_pb2 import ServiceSpec
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.node_rig import running_cluster
+from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
-from support.simulation.volume_rig import database
+from support.simulation.volume_harness import database
 
 PERIOD_S = 60
 

@@ -65,7 +65,7 @@ def new_user(task_id: str) -> User:
     return User(task, tracker)
 
 
-class LeaseRig:
+class LeaseHarness:
     """Three managers. The volume is on `OLD`, and has a standby on `STANDBY` that follows it while they are linked."""
 
     def __init__(self, folder: Path, seed: int) -> None:
@@ -227,22 +227,22 @@ class LeaseRig:
 
 
 @asynccontextmanager
-async def leased(folder: Path, seed: int = 1) -> AsyncIterator[LeaseRig]:
-    """Yields a rig whose volume has just got its lease. Fails if both sides could ever answer."""
-    rig = LeaseRig(folder, seed)
+async def leased(folder: Path, seed: int = 1) -> AsyncIterator[LeaseHarness]:
+    """Yields a harness whose volume has just got its lease. Fails if both sides could ever answer."""
+    harness = LeaseHarness(folder, seed)
     with patch("orch_agent.task.leases.boot_time_ms", lambda: int(now_s() * 1000)):
-        await rig.store.start()
-        await rig.store.update(rig.populate, reason="test")
-        rig.elect()
-        rig.start_daemon()
-        rig.connect()
-        watching = asyncio.create_task(rig.watch())
+        await harness.store.start()
+        await harness.store.update(harness.populate, reason="test")
+        harness.elect()
+        harness.start_daemon()
+        harness.connect()
+        watching = asyncio.create_task(harness.watch())
         await asyncio.sleep(2)
-        assert rig.copy.is_leased
+        assert harness.copy.is_leased
         try:
-            yield rig
+            yield harness
         finally:
             watching.cancel()
-            rig.stop()
-            await rig.store.stop()
-    assert not rig.split_brain, f"seed {seed}"
+            harness.stop()
+            await harness.store.stop()
+    assert not harness.split_brain, f"seed {seed}"
