@@ -368,7 +368,7 @@ def _scales(replicas: Mapping[str, int], version_index: int = 0) -> ScaleService
 
 
 def _is_paused(progress: Progress) -> bool:
-    return any(each.verdict in (ServiceConvergence.PAUSED, ServiceConvergence.BLOCKED) for each in progress.services)
+    return any(each.status in (ServiceConvergence.PAUSED, ServiceConvergence.BLOCKED) for each in progress.services)
 
 
 async def _logins(spec: ServiceSpec, auth: bool | RegistryLogin) -> list[RegistryLogin]:  # noqa: FBT001

@@ -30,8 +30,8 @@ async def wait_for_isolation(followers: Callable[[], Sequence[Member]]) -> Membe
         if len(others) < 2:  # nothing tells which of two managers is cut off
             rounds = 0
             continue
-        verdicts = await asyncio.gather(*(_is_silent(other.address) for other in others))
-        silent = [other for other, is_silent in zip(others, verdicts, strict=True) if is_silent]
+        results = await asyncio.gather(*(_is_silent(other.address) for other in others))
+        silent = [other for other, is_silent in zip(others, results, strict=True) if is_silent]
         # A manager whose lease has ended meanwhile is down, not cut off.
         silent = [other for other in silent if other in followers()]
         is_cut_off = len(silent) >= majority(len(others) + 1)

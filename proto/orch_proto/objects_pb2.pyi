@@ -866,7 +866,7 @@ Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
 
 @_typing.final
 class Shortage(_message.Message):
-    """A node's verdict on one resource. It is updated only after a marked change."""
+    """A node's status of one resource. It is updated only after a marked change."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1621,7 +1621,7 @@ Global___Wait: _TypeAlias = Wait  # noqa: Y015
 
 @_typing.final
 class FailingRoute(_message.Message):
-    """The leader's verdict on a route. It is written again only when it changes markedly."""
+    """A route that the leader has marked as failing. It is written again only when it changes markedly."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

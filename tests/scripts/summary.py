@@ -80,10 +80,10 @@ def main(directory: Path, total_s: int) -> int:
             counts, skip_status = str(outcome), _NO_TESTS
         if int(status) not in (0, skip_status) and not outcome.failures:
             outcome.failures.append(f"{name} (exit status {status})")
-        verdict = "FAILED" if outcome.failures else "ok"
+        result = "FAILED" if outcome.failures else "ok"
         if int(status) == skip_status:
-            verdict = "skipped"
-        print(f"  {name:<24} {verdict:<7} {_duration(int(seconds)):>12}  {counts}".rstrip())
+            result = "skipped"
+        print(f"  {name:<24} {result:<7} {_duration(int(seconds)):>12}  {counts}".rstrip())
         total.passed += outcome.passed
         total.skipped += outcome.skipped
         total.failures += outcome.failures

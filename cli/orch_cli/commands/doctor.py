@@ -102,8 +102,8 @@ def _print_text(report: _Report, problems: int) -> None:
     for finding in report.findings:
         label = "note" if finding.is_note else "problem"
         print(format_error(f"{finding.name}: {finding.summary}", finding.cause, finding.advice, label=label))
-    verdict = counted(problems, "problem") if problems else "no problems found"
-    print(f"{', '.join(report.examined)}: {verdict}")
+    summary = counted(problems, "problem") if problems else "no problems found"
+    print(f"{', '.join(report.examined)}: {summary}")
 
 
 ALL: Final = CommandHandler(add_json_option, partial(_run, etcd=True, network=True, routes=True))

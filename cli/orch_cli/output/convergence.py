@@ -62,14 +62,14 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
         return f"{pull.node}: {describe_transfer(pull.transfer)}"
     if service.completed is not None and service.desired:
         return service.reason or (f"{service.running} running" if service.running else service.state)
-    if service.verdict is ServiceConvergence.CONVERGED:
+    if service.status is ServiceConvergence.CONVERGED:
         return "running" if service.desired else service.reason or "no replicas"
-    return service.reason or ("updating" if service.up_to_date == service.desired else service.verdict.value)
+    return service.reason or ("updating" if service.up_to_date == service.desired else service.status.value)
 
 
 def _counts_say_it_all(service: ServiceProgress) -> bool:
     """Returns whether a service simply runs or has completed, so that `_describe` would only repeat `_counts`."""
-    if service.verdict is not ServiceConvergence.CONVERGED or not service.desired:
+    if service.status is not ServiceConvergence.CONVERGED or not service.desired:
         return False
     if service.completed is None:
         return True
@@ -114,7 +114,7 @@ class PlainProgress(DeployProgress):
         if self._started_s is None:
             self._started_s = elapsed_s
             for service in services:
-                if self._stack and service.verdict is ServiceConvergence.CONVERGED:  # it has not changed
+                if self._stack and service.status is ServiceConvergence.CONVERGED:  # it has not changed
                     self._shown[service.name] = _Line(service, _describe(service, transfers), 0)
         waited_s = elapsed_s - self._started_s
         for service in services:
@@ -139,13 +139,13 @@ class PlainProgress(DeployProgress):
     def _due_s(self, service: ServiceProgress, description: str) -> float:
         """Returns the time into the wait from which a service's state is worth a line."""
         last = self._shown.get(service.name)
-        is_result = service.verdict not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
-        is_converged = service.verdict is ServiceConvergence.CONVERGED
+        is_result = service.status not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
+        is_converged = service.status is ServiceConvergence.CONVERGED
         if last is None:
             return 0 if is_result or service.failing_task else FIRST_LINE_S
-        stays_paused = service.verdict is last.service.verdict is ServiceConvergence.PAUSED
+        stays_paused = service.status is last.service.status is ServiceConvergence.PAUSED
         is_new_failure = not stays_paused and service.failing_task not in ("", last.service.failing_task)
-        if is_new_failure or (is_result and service.verdict is not last.service.verdict):
+        if is_new_failure or (is_result and service.status is not last.service.status):
             return 0
         has_changed = description != last.description or _counts(service) != _counts(last.service)
         if has_changed and not stays_paused:
@@ -175,7 +175,7 @@ class JsonProgress(DeployProgress):
                     "up_to_date": service.up_to_date,
                     "wanted": service.desired,
                     "restarts": service.restarts,
-                    "state": service.verdict.value,
+                    "state": service.status.value,
                     "reason": service.reason,
                     "elapsed_s": round(elapsed_s, 3),
                 }
@@ -216,7 +216,7 @@ class TerminalProgress(DeployProgress):
         """Draws the services that fit on the screen, and a count of the rest."""
         size = shutil.get_terminal_size()
         if len(services) >= size.lines:  # not all fit, so those that have converged give way
-            services = sorted(services, key=lambda service: service.verdict is ServiceConvergence.CONVERGED)
+            services = sorted(services, key=lambda service: service.status is ServiceConvergence.CONVERGED)
         shown = services[: max(size.lines - 2, 1)]
         width = max((len(self._short_name(service)) for service in shown), default=0)
         lines = [self._line(service, width, transfers) for service in shown]
@@ -231,7 +231,7 @@ class TerminalProgress(DeployProgress):
 
     def _line(self, service: ServiceProgress, width: int, transfers: Transfers) -> str:
         filled = _BAR if not service.desired else min(_BAR, service.achieved * _BAR // service.desired)
-        mark = _MARKS.get(service.verdict, "·")
+        mark = _MARKS.get(service.status, "·")
         # Download progress takes the place of the bar.
         bar = "" if service.name in transfers else "█" * filled + "░" * (_BAR - filled) + "  "
         name = self._short_name(service)

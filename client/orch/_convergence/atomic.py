@@ -16,7 +16,7 @@ from orch_rpc.errors import Unavailable
 
 POLL_S: Final = 1.0
 #: How long after the time limit the leader may take to decide. A new leader first waits for the nodes.
-_VERDICT_WAIT_S: Final = 45
+_DECISION_WAIT_S: Final = 45
 
 
 def atomic_of(stack: Stack, number: int) -> AtomicRelease:
@@ -41,7 +41,7 @@ async def follow_atomic(
         number: the version.
         timeout_s: the time limit.
     """
-    end_s = time.monotonic() + timeout_s + _VERDICT_WAIT_S
+    end_s = time.monotonic() + timeout_s + _DECISION_WAIT_S
     read_at_s = 0.0
     stack = Stack()
     while True:
@@ -74,5 +74,5 @@ def _given_up(progress: Progress, failure: ReleaseFailure) -> Progress:
     failed = ServiceConvergence.FAILED
     unknown = without_tasks(failure.service, failed)
     service = next((each for each in progress.services if each.name == failure.service), unknown)
-    service = replace(service, verdict=failed, reason=failure.reason, failing_task=failure.task_id)
+    service = replace(service, status=failed, reason=failure.reason, failing_task=failure.task_id)
     return replace(progress, services=[service], outcome=Outcome.ROLLED_BACK)

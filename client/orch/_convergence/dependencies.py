@@ -13,7 +13,7 @@ from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgr
 from orch_model.services.modes import (
     is_stopped,
 )
-from orch_model.services.verdict import MAY_COMPLETE
+from orch_model.services.rollout_status import MAY_COMPLETE
 from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE, Service
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     DependencyCondition,
@@ -25,21 +25,21 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
     found = dict(own)
     by_name = {service.spec.annotations.name: service for service in services if not service.pending_delete}
     _await_completions(by_name, found)
-    waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
+    waiting = {name for name, progress in found.items() if progress.status is ServiceConvergence.WAITING}
     for name, progress in found.items():
         # The canary may belong to a service that this wait does not follow.
         wait = by_name.get(name, Service()).wait
         is_behind_canary = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
-        has_ready_canaries = progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED
+        has_ready_canaries = progress.canaries is not None and progress.status is ServiceConvergence.CONVERGED
         if is_behind_canary or has_ready_canaries:
-            found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
+            found[name] = replace(progress, status=ServiceConvergence.AWAITS_PROMOTION)
         elif name in waiting and wait.reason == WAIT_REASON_STOPPED_SERVICE and _is_held(by_name.get(wait.service)):
-            found[name] = replace(progress, verdict=ServiceConvergence.BLOCKED)
+            found[name] = replace(progress, status=ServiceConvergence.BLOCKED)
 
-    def pass_on(verdict: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
+    def pass_on(status: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
         while held := {name for name in waiting if applies(by_name[name], found)}:
             for name in held:
-                found[name] = replace(found[name], verdict=verdict)
+                found[name] = replace(found[name], status=status)
             waiting.difference_update(held)  # the next pass finds the services that depend on these
 
     pass_on(ServiceConvergence.BLOCKED, _has_stalled_dependency)
@@ -62,15 +62,15 @@ def _await_completions(services: Mapping[str, Service], found: dict[str, Service
                 continue
             if services[name].spec.task.restart.condition not in MAY_COMPLETE:
                 continue  # A service that always restarts never completes.
-            if found[name].verdict is ServiceConvergence.CONVERGED and found[name].running:
+            if found[name].status is ServiceConvergence.CONVERGED and found[name].running:
                 reason = "other services are waiting for it to complete"
-                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
+                found[name] = replace(found[name], status=ServiceConvergence.WORKING, reason=reason)
 
 
 def _has_stalled_dependency(service: Service, found: Mapping[str, ServiceProgress]) -> bool:
-    return any(found[each.service].verdict in STALLED for each in service.spec.depends_on if each.service in found)
+    return any(found[each.service].status in STALLED for each in service.spec.depends_on if each.service in found)
 
 
 def _requires_unpromoted_service(service: Service, found: Mapping[str, ServiceProgress]) -> bool:
     required = (found[each.service] for each in service.spec.depends_on if each.required and each.service in found)
-    return any(progress.verdict is ServiceConvergence.AWAITS_PROMOTION for progress in required)
+    return any(progress.status is ServiceConvergence.AWAITS_PROMOTION for progress in required)

@@ -4,7 +4,8 @@ A service has converged when the desired number of tasks are RUNNING with the cu
 and no update is in progress (SwarmKit's ``design/task_model.md``).
 
 Counting tasks shows how far a service has come, but not whether a release has worked. The leader judges that, and
-`verdicts` combines the two. Here a task is *live* until it is told to stop, and *current* if it has the present spec.
+`rollout_status` combines the two. Here a task is *live* until it is told to stop, and *current* if it has the present
+spec.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ from orch_model.services.modes import (
 )
 from orch_model.services.releases import PAUSED
 from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.rollout_status import MAY_COMPLETE, is_periodic
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
-from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
@@ -70,24 +71,24 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
         return _evaluate_stop(service, tasks, down)
     if is_scheduled(service) and not service.fault:  # no change waits for its runs
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
-        verdict = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
-        progress = without_tasks(service.spec.annotations.name, verdict, describe_schedule(service))
+        status = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
+        progress = without_tasks(service.spec.annotations.name, status, describe_schedule(service))
         return replace(progress, is_scheduled=True)
     progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
     if service.is_skipped and service.update_status.state not in _BY_UPDATE:
         progress = replace(without_tasks(progress.name, ServiceConvergence.CONVERGED), is_skipped=True)
     progress = _with_counts(progress, service, tasks, down)
     if service.fault:
-        return replace(progress, verdict=ServiceConvergence.FAILED, reason=service.fault, failing_task="")
+        return replace(progress, status=ServiceConvergence.FAILED, reason=service.fault, failing_task="")
     unfinished = [task for task in tasks if is_on_node(task)]
     if away := [task for task in unfinished if task.node_id in down and task.desired_state <= TASK_STATE_RUNNING]:
         progress = _with_unreachable(progress, service, tasks, away, down)
     # A job that has converged should have no task left, whatever the orchestrator has told it so far.
-    is_over = is_job(service) and progress.verdict is ServiceConvergence.CONVERGED
+    is_over = is_job(service) and progress.status is ServiceConvergence.CONVERGED
     stopping = [task for task in unfinished if (is_over or is_stopping(task)) and task.node_id not in down]
-    if stopping and progress.verdict in (ServiceConvergence.CONVERGED, *STALLED):
-        return replace(progress, verdict=ServiceConvergence.WORKING, reason=waiting_to_stop(stopping), failing_task="")
-    if stopping and progress.verdict is ServiceConvergence.WORKING and not progress.failing_task:
+    if stopping and progress.status in (ServiceConvergence.CONVERGED, *STALLED):
+        return replace(progress, status=ServiceConvergence.WORKING, reason=waiting_to_stop(stopping), failing_task="")
+    if stopping and progress.status is ServiceConvergence.WORKING and not progress.failing_task:
         return replace(progress, reason=waiting_to_stop(stopping))
     return progress
 
@@ -100,7 +101,7 @@ def _evaluate_stop(service: Service, tasks: Sequence[Task], down: Mapping[str, N
         if task.desired_state <= TASK_STATE_RUNNING or (is_on_node(task) and task.node_id not in down)
     ]
     if left:
-        progress = replace(progress, verdict=ServiceConvergence.WORKING, reason=waiting_to_stop(left))
+        progress = replace(progress, status=ServiceConvergence.WORKING, reason=waiting_to_stop(left))
     running = count_tasks(service, tasks, down).running
     return replace(progress, running=running, stopping=running, is_stopped=True)
 
@@ -109,9 +110,9 @@ def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str,
     """Returns the progress of a removed service that still exists."""
     left = [task for task in tasks if is_on_node(task) and task.node_id not in down]
     running = count_tasks(service, tasks, down).running
-    verdict = ServiceConvergence.FAILED if service.fault else ServiceConvergence.WORKING
+    status = ServiceConvergence.FAILED if service.fault else ServiceConvergence.WORKING
     reason = service.fault or (waiting_to_stop(left) if left else "being removed")
-    return replace(without_tasks(service.spec.annotations.name, verdict, reason), running=running, stopping=running)
+    return replace(without_tasks(service.spec.annotations.name, status, reason), running=running, stopping=running)
 
 
 def waiting_to_stop(tasks: Sequence[Task]) -> str:
@@ -138,7 +139,7 @@ def _with_unreachable(
     progress: ServiceProgress, service: Service, tasks: Sequence[Task], away: Sequence[Task], down: Mapping[str, Node]
 ) -> ServiceProgress:
     """Ends the wait if nothing is missing but tasks that keep their slots on nodes that are down."""
-    if progress.verdict is not ServiceConvergence.WORKING:
+    if progress.status is not ServiceConvergence.WORKING:
         return progress
     # An update replaces an old task wherever it is, unless its slot is the node itself.
     stay = {task.id for task in away if is_global(service) or is_current(task, service)}
@@ -149,7 +150,7 @@ def _with_unreachable(
     node = down[away[0].node_id]
     names = one_or_count([short_name(task) for task in away if task.node_id == node.id])
     reason = f"the state of {names} is not known, because node {node.description.hostname or node.id} is down"
-    return replace(progress, verdict=ServiceConvergence.UNREACHABLE, reason=reason, failing_task="")
+    return replace(progress, status=ServiceConvergence.UNREACHABLE, reason=reason, failing_task="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,21 +202,21 @@ def _evaluate_replicas(service: Service, tasks: Sequence[Task], down: Mapping[st
     if replicas.exhausted and not reason:
         reason, failing = _permanent_failure(replicas.exhausted)
     if counted is None:
-        verdict = ServiceConvergence.WORKING
+        status = ServiceConvergence.WORKING
     elif service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
         is_broken = replicas.exhausted or any(_is_broken(task, replicas.ended) for task in replicas.live)
-        verdict = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
+        status = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
     elif awaits_promotion(service) and _is_canary_settled(service, replicas, desired):
-        verdict = ServiceConvergence.CONVERGED  # until `apply_dependencies`, so that the canaries are monitored
+        status = ServiceConvergence.CONVERGED  # until `apply_dependencies`, so that the canaries are monitored
     else:
-        verdict = _verdict(service, replicas, desired)
+        status = _status(service, replicas, desired)
     serves_latest = replicas.running or not has_fallback(service)
     return ServiceProgress(
         name=service.spec.annotations.name,
         desired=desired,
         running=replicas.running,
         restarts=sum(task.restart_count for task in replicas.current),
-        verdict=verdict,
+        status=status,
         canaries=replicas.running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
         failing_task=failing,
@@ -273,13 +274,13 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     failed = [slot.task for slot in run if slot.state is SlotState.FAILED]
     completed = sum(slot.state is SlotState.COMPLETED for slot in run)
     desired = desired_tasks(service)
-    verdict = ServiceConvergence.WORKING
+    status = ServiceConvergence.WORKING
     if is_waiting(service):
-        verdict = ServiceConvergence.WAITING
+        status = ServiceConvergence.WAITING
     elif active and all(is_unplaced(task) for task in active):
-        verdict = ServiceConvergence.UNPLACED
+        status = ServiceConvergence.UNPLACED
     elif not active and desired is not None and completed + len(failed) >= desired:
-        verdict = ServiceConvergence.FAILED if failed else ServiceConvergence.CONVERGED
+        status = ServiceConvergence.FAILED if failed else ServiceConvergence.CONVERGED
     attempts = [task for slot in run for task in slot.attempts]
     reason, failing = _permanent_failure(failed) if failed else _main_reason(service, active, attempts)
     return ServiceProgress(
@@ -287,7 +288,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
         desired=desired or 0,
         running=sum(task.status.state == TASK_STATE_RUNNING for task in active),
         restarts=sum(slot.task.restart_count for slot in run),
-        verdict=verdict,
+        status=status,
         reason=_NO_ELIGIBLE_NODE if desired == 0 and is_global(service) else reason,
         failing_task=failing,
         endpoint=_served_endpoint(service),
@@ -302,7 +303,7 @@ def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
-def _verdict(service: Service, replicas: _Replicas, desired: int) -> ServiceConvergence:
+def _status(service: Service, replicas: _Replicas, desired: int) -> ServiceConvergence:
     state = service.update_status.state
     if state in _BY_UPDATE:
         return _BY_UPDATE[state]

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from orch._convergence.evaluation import evaluate_removal, short_name, waiting_to_stop
 from orch._convergence.progress import ServiceConvergence, ServiceProgress, without_tasks
-from orch._convergence.verdicts import VerdictReader
+from orch._convergence.rollout_status import RolloutStatusReader
 from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
@@ -48,7 +48,7 @@ class Goal:
         self.since_unix_ms = since_unix_ms
         self._names = frozenset(names)
         self._removed = frozenset(removed)
-        self._verdicts = VerdictReader(since_unix_ms)
+        self._status_reader = RolloutStatusReader(since_unix_ms)
 
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service, ordered by name. A removed service is listed until it is gone."""
@@ -71,7 +71,7 @@ class Goal:
         for service in stored:
             view, tasks[service.id] = self._view(service, state.tasks_of(service.id))
             services.append(view)
-        return self._verdicts.evaluate(services, tasks, state.down, now_ms=now_ms)
+        return self._status_reader.evaluate(services, tasks, state.down, now_ms=now_ms)
 
     def concerns(self, task: Task) -> bool:
         """Returns whether a task belongs to what is awaited."""
@@ -110,7 +110,7 @@ class ScaleGoal(Goal):
         if not is_held or is_job(stored):
             return super()._view(stored, tasks)
         service = without_new_revision(stored)
-        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the new revision
+        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored status is about the new revision
         if has_canary(stored):
             _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
             if are_additional:
@@ -148,8 +148,8 @@ class DrainGoal(Goal):
                 # In a handover, the delay is that of the replacement.
                 reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
                 reason = reason or waiting_to_stop(left)
-                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
-            elif not found[name].desired and found[name].verdict is ServiceConvergence.CONVERGED:
+                found[name] = replace(found[name], status=ServiceConvergence.WORKING, reason=reason)
+            elif not found[name].desired and found[name].status is ServiceConvergence.CONVERGED:
                 found[name] = replace(found[name], reason="stopped")
         return list(found.values())
 
@@ -204,14 +204,14 @@ class RebalanceGoal(Goal):
             planned = [task for task in tasks if task.id in self._task_ids and _is_live(task)]
             if left := sorted(filter(is_moving, planned), key=lambda task: (task.move.state == QUEUED, task.slot)):
                 reason = f"moving {short_name(left[0])} to {left[0].move.node_name} ({len(left)} left)"
-                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason, failing_task="")
+                found[name] = replace(found[name], status=ServiceConvergence.WORKING, reason=reason, failing_task="")
             elif planned:  # They neither move nor have been told to stop, so their moves were abandoned.
                 slots = {task.slot for task in planned}
                 reason = "; ".join(f"{short_name(task)} keeps running: {describe(task.move)}" for task in planned[:3])
                 new = [task for task in tasks if task.slot in slots and task.move.state == ARRIVING]
                 failing = next((task.id for task in reversed(new) if task.status.error), "")
                 found[name] = replace(
-                    found[name], verdict=ServiceConvergence.FAILED, reason=reason, failing_task=failing
+                    found[name], status=ServiceConvergence.FAILED, reason=reason, failing_task=failing
                 )
         return list(found.values())
 
@@ -244,7 +244,7 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
 def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) -> bool:
     """Returns whether the leader will remove the retiring services of a stack without further help."""
     outcomes = {service.outcome for service in state.services.values() if is_in_release(service)}
-    has_converged = all(each.verdict is ServiceConvergence.CONVERGED for each in awaited)
+    has_converged = all(each.status is ServiceConvergence.CONVERGED for each in awaited)
     return has_converged and outcomes <= {RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED}
 
 

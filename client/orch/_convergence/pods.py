@@ -40,10 +40,10 @@ def _awaited_members(services: Sequence[Service], found: Mapping[str, ServicePro
 
 
 def _needs_its_pod(service: Service, progress: ServiceProgress) -> bool:
-    if progress.verdict is ServiceConvergence.WAITING:
+    if progress.status is ServiceConvergence.WAITING:
         return is_pod_release(service)
     lacks_tasks = progress.up_to_date < progress.desired
-    return progress.verdict is ServiceConvergence.WORKING and (lacks_tasks or has_fallback(service))
+    return progress.status is ServiceConvergence.WORKING and (lacks_tasks or has_fallback(service))
 
 
 def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
@@ -54,7 +54,7 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
         # It came with a release that its partner has given up.
         waits_for_partner = service.wait.reason == WAIT_REASON_PARTNER and service.wait.service in own
         if waits_for_partner and name in own and not own[name].running:
-            own[name] = replace(own[name], verdict=ServiceConvergence.ROLLED_BACK)
+            own[name] = replace(own[name], status=ServiceConvergence.ROLLED_BACK)
     while True:
         found = {each.name: each for each in apply_dependencies(services, own)}
         held = dict(_held_up(services, found))
@@ -74,8 +74,8 @@ def _held_up(
             continue  # A wait lasts until the old programs have exited.
         for member in members:
             other = found[member]
-            is_behind_canary = other.verdict is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None
-            if is_behind_canary or other.verdict in _HOLDS_UP:
-                verdict = other.verdict if is_behind_canary else ServiceConvergence.BLOCKED
+            is_behind_canary = other.status is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None
+            if is_behind_canary or other.status in _HOLDS_UP:
+                status = other.status if is_behind_canary else ServiceConvergence.BLOCKED
                 reason = f"waits for {other.name}, which is in its pod"
-                yield name, replace(found[name], verdict=verdict, reason=reason, failing_task="")
+                yield name, replace(found[name], status=status, reason=reason, failing_task="")

@@ -51,7 +51,7 @@ class ServiceProgress:
     #: The number of consecutive failures that preceded the current tasks.
     restarts: int
     #: The state of the service.
-    verdict: ServiceConvergence
+    status: ServiceConvergence
     #: Why the service has not converged; empty if there is nothing to report.
     reason: str = ""
     #: The ID of the failed task that the reason refers to, if any.
@@ -96,8 +96,8 @@ class ServiceProgress:
     @property
     def state(self) -> str:
         """The state as shown to the user."""
-        if self.verdict is not ServiceConvergence.CONVERGED:
-            return str(self.verdict.value)
+        if self.status is not ServiceConvergence.CONVERGED:
+            return str(self.status.value)
         if self.unfinished:
             return "still running"
         if self.is_scheduled or self.is_stopped:
@@ -106,7 +106,7 @@ class ServiceProgress:
             return "completed earlier"
         if self.is_idle:
             return "idle"
-        return "completed" if self.completed else self.verdict.value
+        return "completed" if self.completed else self.status.value
 
 
 STALLED: Final = {
@@ -119,6 +119,6 @@ STALLED: Final = {
 }
 
 
-def without_tasks(name: str, verdict: ServiceConvergence, reason: str = "") -> ServiceProgress:
+def without_tasks(name: str, status: ServiceConvergence, reason: str = "") -> ServiceProgress:
     """Returns the progress of a service whose tasks are not counted."""
-    return ServiceProgress(name, desired=0, running=0, restarts=0, verdict=verdict, reason=reason)
+    return ServiceProgress(name, desired=0, running=0, restarts=0, status=status, reason=reason)

@@ -57,7 +57,7 @@ class PullTracker:
 
     def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
         """Returns each service's largest remaining download, by service name. Skips services that report a failure."""
-        names = {each.name for each in services if each.verdict is ServiceConvergence.WORKING and not each.failing_task}
+        names = {each.name for each in services if each.status is ServiceConvergence.WORKING and not each.failing_task}
         found: dict[str, TaskTransfer] = {}
         for task in self._preparing():
             if task.service_name not in names:

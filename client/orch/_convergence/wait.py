@@ -68,18 +68,18 @@ class Progress:
     @property
     def unconverged(self) -> list[ServiceProgress]:
         """The first ten services that have not converged."""
-        return [each for each in self.services if each.verdict not in _SUCCESSFUL][:_REPORTED_SERVICES]
+        return [each for each in self.services if each.status not in _SUCCESSFUL][:_REPORTED_SERVICES]
 
     @property
     def awaiting_promotion(self) -> list[str]:
         """The names of the services whose canaries run, and wait for `Services.promote` or `Services.rollback`."""
-        waiting = (each for each in self.services if each.verdict is ServiceConvergence.AWAITS_PROMOTION)
+        waiting = (each for each in self.services if each.status is ServiceConvergence.AWAITS_PROMOTION)
         return [each.name for each in waiting if each.canaries is not None]
 
     @property
     def reasons(self) -> str:
         """Why the `unconverged` services have not converged, for the user."""
-        reasons = [f"{each.name}: {each.reason or each.verdict.value}" for each in self.unconverged]
+        reasons = [f"{each.name}: {each.reason or each.status.value}" for each in self.unconverged]
         return "; ".join(reasons + self.unconfirmed_reasons)
 
     @property
@@ -102,18 +102,18 @@ class NotConvergedError(OrchError):
 
 def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
     """Returns the outcome for a final state, or None to keep waiting. `is_stuck` covers the other cases."""
-    verdicts = {service.verdict for service in services}
-    if verdicts <= _SUCCESSFUL:
+    statuses = {service.status for service in services}
+    if statuses <= _SUCCESSFUL:
         return Outcome.CONVERGED
-    if verdicts & _STUCK or not verdicts <= _FINAL:
+    if statuses & _STUCK or not statuses <= _FINAL:
         return None
-    return Outcome.FAILED if ServiceConvergence.FAILED in verdicts else Outcome.ROLLED_BACK
+    return Outcome.FAILED if ServiceConvergence.FAILED in statuses else Outcome.ROLLED_BACK
 
 
 def is_stuck(services: Sequence[ServiceProgress]) -> bool:
     """Returns whether some tasks cannot be placed or reached, and no other service is making progress."""
-    verdicts = {service.verdict for service in services}
-    return bool(verdicts & _STUCK) and verdicts <= _FINAL
+    statuses = {service.status for service in services}
+    return bool(statuses & _STUCK) and statuses <= _FINAL
 
 
 class _UnconfirmedStop(NamedTuple):
@@ -194,7 +194,7 @@ async def follow_progress(
                 if not is_stuck(services):
                     last_progress_s = now_s
                 elif now_s - last_progress_s >= SETTLE_S:
-                    is_unplaced = any(each.verdict is ServiceConvergence.UNPLACED for each in services)
+                    is_unplaced = any(each.status is ServiceConvergence.UNPLACED for each in services)
                     found = Outcome.UNPLACEABLE if is_unplaced else Outcome.UNREACHABLE
                 if found is None:
                     continue

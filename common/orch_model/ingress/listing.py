@@ -73,7 +73,7 @@ class ServiceRoute:
 
     @property
     def failure(self) -> FailingRoute | None:
-        """The leader's verdict, if the route's requests fail."""
+        """The failure that the leader has stored, if the route's requests fail."""
         key = (self.route.host, self.route.path)
         return next((each for each in self.service.failing_routes if (each.host, each.path) == key), None)
 

@@ -110,7 +110,7 @@ def is_leaving(service: Service) -> bool:
 
 
 def is_in_release(service: Service) -> bool:
-    """Returns whether a service counts for the verdict on its stack."""
+    """Returns whether a service counts for the rollout status of its stack."""
     return not (is_leaving(service) or is_standalone(service))
 
 

@@ -1,4 +1,4 @@
-"""Turns a series of readings into a verdict that one error or a short peak does not change (decision 101)."""
+"""Turns a series of readings into an alarm state that one error or a short peak does not change (decision 101)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Alarm:
             now_s: the monotonic time.
             is_bad: whether the figure is beyond its threshold. While the alarm is raised, use a stricter threshold, so
                 that a figure which hovers around it does not end the alarm.
-            duration_s: how long the readings must contradict the verdict to change it.
+            duration_s: how long the readings must contradict the alarm's state to change it.
         """
         if is_bad == self.is_raised:
             return Alarm(self.is_raised)

@@ -1,4 +1,4 @@
-"""Words the leader's verdicts on routes whose requests fail, and finds the problems that they follow from.
+"""Describes the routes that the leader has marked as failing, and finds the problems that they follow from.
 
 A consequence gets no notification of its own. So a problem that is merely there, such as yesterday's rollback, must not
 be taken for the cause.

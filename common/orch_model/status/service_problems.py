@@ -31,9 +31,9 @@ from orch_model.services.pods import partner_of, partners_of
 from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
+from orch_model.services.rollout_status import last_exit
 from orch_model.services.standalone_runs import should_run
 from orch_model.services.vacancies import has_finished_its_work, is_unplaced, not_restarted
-from orch_model.services.verdict import last_exit
 from orch_model.status import service_wording
 from orch_model.status.job_problems import run_finding
 from orch_model.status.problem import ClusterProblem, ProblemKind, Repair, RepairKind, Severity, duration
@@ -101,9 +101,9 @@ def _add_dependency_problems(checks: Sequence[_Check], found: Mapping[str, list[
     undecided = set(waiting)
     # Each pass finds the services that wait for those of the last one.
     while waiting:
-        verdicts = {check: check.dependency_problem(found) for check in waiting}
+        dependency_problems = {check: check.dependency_problem(found) for check in waiting}
         following: list[_Check] = []
-        for check, problem in verdicts.items():
+        for check, problem in dependency_problems.items():
             if problem:
                 found[check.name].append(problem)
                 undecided.remove(check)

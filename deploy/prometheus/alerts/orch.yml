@@ -160,7 +160,7 @@ groups:
           summary: 'Tasks of {{ $labels.service }} failed {{ $value | printf "%.0f" }} times in ten minutes'
           action: "Check orch service logs --tail 50 {{ $labels.service }}"
       - alert: OrchRouteErrors
-        # The leader's verdict, as in orch status. For other thresholds, use the nodes' counters of requests.
+        # The leader's decision, as in orch status. For other thresholds, use the nodes' counters of requests.
         expr: >-
           max by (stack, service, host, path) (orch_service_failing_route_ratio)
           unless on (stack, service) max_over_time(orch_service_stopped[5m]) > 0

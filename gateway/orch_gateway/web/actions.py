@@ -88,7 +88,7 @@ async def _promote_canary(call: Call, target: Target, *, force: bool) -> Proposa
     plan = await services.plan(target.name, "promote", force=force)
     if refusal := promotion_refusal(service):
         plan.warnings.append(refusal)
-    # Too few requests, or too few errors, give no verdict. The user must still know of them.
+    # Too few requests, or too few errors, do not fail a rollout. The user must still know of them.
     for route in await call.client.routes.traffic(service.id):
         canary = route.versions.get(service.spec_version)
         if canary is not None and canary.errors:

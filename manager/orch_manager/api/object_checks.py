@@ -34,7 +34,7 @@ def check_version(item: StoreObject, version_index: int, what: str) -> None:
 
 
 def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
-    """Returns whether two copies of a service differ at most in verdict, certificates, idleness and autoscaling.
+    """Returns whether two copies of a service differ at most in rollout status, certificates, idleness and autoscaling.
 
     Those can change more often than an update can resolve its image, so they must not make it out of date.
     """

@@ -26,7 +26,7 @@ Reporter = Callable[[RelayOutput], None]
 
 
 class StepFailed(FailedPrecondition):
-    """A node could not do a step. A client would take the node's own code for a verdict on its certificate or call."""
+    """A node could not do a step. A client would take the node's own code for a refusal of its certificate or call."""
 
     def __init__(self, what: str, why: str, advice: str, cause: Cause = Cause.OTHER) -> None:
         super().__init__(what, why, advice)

@@ -19,7 +19,7 @@ _Result = TypeVar("_Result")
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
-#: These describe the backup target. A client would take them for a verdict on its own certificate or call.
+#: These describe the backup target. A client would take them for a refusal of its own certificate or call.
 _TARGET_CODES: Final = ("PERMISSION_DENIED", "UNAUTHENTICATED", "DEADLINE_EXCEEDED", "OUT_OF_RANGE", "DATA_LOSS")
 _REPEAT: Final = "no data was lost; repeat the command when the node is ready"
 

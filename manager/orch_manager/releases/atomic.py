@@ -11,7 +11,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, request_failure, version_has_run
 from orch_model.services.revisions import is_waiting
-from orch_model.services.verdict import last_exit
+from orch_model.services.rollout_status import last_exit
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import ReleaseFailure, Service, Stack, StackVersion, Task
 

@@ -17,7 +17,7 @@ from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import UNFINISHED, is_paused_by_failure
 from orch_model.services.revisions import has_fallback, is_waiting
-from orch_model.services.verdict import start_trial, start_trial_of_count
+from orch_model.services.rollout_status import start_trial, start_trial_of_count
 from orch_proto.objects_pb2 import JobStatus, Service
 from orch_proto.options_pb2 import EFFECT_MOVES
 from orch_proto.specs_pb2 import ServiceSpec

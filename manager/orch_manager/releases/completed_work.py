@@ -13,8 +13,8 @@ from orch_model.services.modes import JOB_MODES, desired_tasks
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import version_has_run
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
+from orch_model.services.rollout_status import may_be_one_shot, start_trial
 from orch_model.services.vacancies import not_restarted
-from orch_model.services.verdict import may_be_one_shot, start_trial
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -42,7 +42,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_standalone, is_stopped
 from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
-from orch_model.services.verdict import has_lasted, monitor_period_ms
+from orch_model.services.rollout_status import has_lasted, monitor_period_ms
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Entrance, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -26,7 +26,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_new_revision
 from orch_model.services.revisions import belongs_to, has_fallback
-from orch_model.services.verdict import is_judged_by_requests
+from orch_model.services.rollout_status import is_judged_by_requests
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
 

@@ -8,7 +8,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.services.canary import has_canary
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED
-from orch_model.services.verdict import start_trial
+from orch_model.services.rollout_status import start_trial
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus

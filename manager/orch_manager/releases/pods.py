@@ -12,7 +12,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, pod_version
 from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
-from orch_model.services.verdict import start_trial
+from orch_model.services.rollout_status import start_trial
 from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
 

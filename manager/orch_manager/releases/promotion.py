@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.canary import awaits_promotion, has_canary, is_canary, promotion_refusal
-from orch_model.services.verdict import start_trial
+from orch_model.services.rollout_status import start_trial
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, Service, Task
 from orch_proto.types_pb2 import CANARY_STAGE_FORCED, UPDATE_STATE_UPDATING, UpdateStatus
 from orch_rpc.errors import FailedPrecondition

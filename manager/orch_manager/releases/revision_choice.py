@@ -29,8 +29,8 @@ from orch_model.services.revisions import (
     waits_for_data,
     without_new_revision,
 )
+from orch_model.services.rollout_status import MAY_COMPLETE
 from orch_model.services.vacancies import is_unplaced
-from orch_model.services.verdict import MAY_COMPLETE
 from orch_proto.objects_pb2 import WAIT_REASON_START, Service, Task
 from orch_proto.types_pb2 import (
     RESTART_CONDITION_NONE,

@@ -81,7 +81,7 @@ def _is_monitored(service: Service) -> bool:
 
 
 def _counts_as_succeeded(service: Service) -> bool:
-    """Returns whether a new revision that is replaced before its verdict becomes the stable revision all the same."""
+    """Returns whether a new revision that is replaced during its evaluation becomes the stable revision all the same."""
     if is_stopped(service):
         return False  # it may never have had a task
     if _is_monitored(service):

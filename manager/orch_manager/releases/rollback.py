@@ -25,7 +25,7 @@ from orch_model.services.releases import (
     fails_requests,
 )
 from orch_model.services.revisions import can_roll_back, has_fallback
-from orch_model.services.verdict import start_trial
+from orch_model.services.rollout_status import start_trial
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState

@@ -1,4 +1,4 @@
-"""Stores the leader's verdict on a service. `orch_model.services.verdict` has the rules."""
+"""Stores a service's rollout status. `orch_model.services.rollout_status` has the rules."""
 
 from __future__ import annotations
 
@@ -18,15 +18,22 @@ from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
+from orch_model.services.rollout_status import (
+    Evidence,
+    RolloutStatus,
+    has_lasted,
+    judge,
+    monitor_period_ms,
+    start_trial,
+)
 from orch_model.services.vacancies import is_unplaced
-from orch_model.services.verdict import Evidence, Verdict, has_lasted, judge, monitor_period_ms, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
 
 _GOOD: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED, objects.RELEASE_OUTCOME_CANARY)
 
 
-def needs_verdict(reader: StoreReader, service: Service) -> bool:
+def needs_evaluation(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is on trial. A crash still counts while the rest of its stack's deploy is under way."""
     if is_standalone(service) or (is_stopped(service) and not service.is_skipped):
         return False
@@ -34,7 +41,7 @@ def needs_verdict(reader: StoreReader, service: Service) -> bool:
     return not has_worked or (not service.is_retiring and is_on_trial(reader, service.stack_id))
 
 
-def record_verdict(
+def record_rollout_status(
     transaction: Transaction,
     service: Service,
     tasks: Sequence[Task],
@@ -43,32 +50,32 @@ def record_verdict(
 ) -> int | None:
     """Judges a service (see `Evidence`) and stores the result. Returns when to judge it again, in Unix milliseconds."""
     evidence = _evidence(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
-    verdict = judge(evidence)
+    status = judge(evidence)
     edited = copy_of(service)
-    is_new_failure = verdict.cause == objects.CAUSE_CRASH_LOOP and service.outcome != verdict.outcome
+    is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.outcome != status.outcome
     if is_new_failure and _others_are_starting(transaction, service):
         # Many programs exit until their database is up, so the crashes so far do not count.
         edited.trial.excused_until_unix_ms = transaction.now_unix_ms
-        verdict = judge(replace(evidence, service=edited))
-    if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
-        verdict = Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+        status = judge(replace(evidence, service=edited))
+    if status.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
+        status = RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS)
     heartbeats = Heartbeats(transaction.now_unix_ms, silence_s)
-    if verdict.outcome in _GOOD and _awaits_heartbeat(transaction, evidence, heartbeats):
+    if status.outcome in _GOOD and _awaits_heartbeat(transaction, evidence, heartbeats):
         return transaction.now_unix_ms + HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
-        verdict = Verdict(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
-    edited.outcome = verdict.outcome
+        status = RolloutStatus(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
+    edited.outcome = status.outcome
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
-    if verdict.cause != service.trial.cause:
-        edited.trial.cause = verdict.cause
-        edited.trial.task_id = verdict.task_id
+    if status.cause != service.trial.cause:
+        edited.trial.cause = status.cause
+        edited.trial.task_id = status.task_id
     # A service without tasks succeeds, but that says nothing about its programs.
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
-    if verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and can_become_stable:
+    if status.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and can_become_stable:
         edited.stable_revision = service.revision
     if edited != service:
         transaction.stage(edited)
-    return verdict.review_at_ms
+    return status.review_at_ms
 
 
 def _pod_works(transaction: Transaction, service: Service) -> bool:
@@ -81,14 +88,14 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
         return owner.outcome in _GOOD
     for sharer in sharers:
         tasks = transaction.find(Task, service_id=sharer.id)
-        verdict = judge(_evidence(transaction, sharer, tasks, transaction.now_unix_ms))
-        if verdict.outcome not in _GOOD and not is_waiting(sharer):
+        status = judge(_evidence(transaction, sharer, tasks, transaction.now_unix_ms))
+        if status.outcome not in _GOOD and not is_waiting(sharer):
             return False
     return True
 
 
 def _awaits_heartbeat(reader: StoreReader, evidence: Evidence, heartbeats: Heartbeats) -> bool:
-    """Returns whether a good verdict has to wait, because a task on a dead node seems to stay up."""
+    """Returns whether a good rollout status has to wait, because a task on a dead node seems to stay up."""
     if _is_recovery_unconfirmed(evidence, heartbeats):
         return True
     return _is_revision_unconfirmed(evidence, heartbeats) and _displaces_others(reader, evidence.service)
@@ -197,7 +204,7 @@ def only_needs_time(reader: StoreReader, service: Service) -> bool:
     is_held_back = is_waiting(service) or is_stopped(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED
     if is_troubled or is_held_back:
         return False
-    # A verdict does not say that a job, or an old task of an update, lacks a working node.
+    # The rollout status does not say that a job, or an old task of an update, lacks a working node.
     awaited = [task for task in reader.find(Task, service_id=service.id) if task_states.should_run(task)]
     stuck = {task.id for task in awaited if is_unplaced(task) or _is_down(reader, task.node_id)}
     if not is_job(service):

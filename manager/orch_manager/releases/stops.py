@@ -1,6 +1,6 @@
 """What `orch stack stop` and `start` do to a service's release.
 
-A stopped service accepts changes, but its wait, its rollout and its verdict stand still. So nothing succeeds without
+A stopped service accepts changes, but its wait, its rollout and its evaluation stand still. So nothing succeeds without
 having run. After the start, no revision gets a task while a dependency is on its way: the stable one would meet a
 migration that was deployed meanwhile. If the dependency fails, the stable revision serves as in any other release.
 Otherwise the new revision gets all slots at once, so only a rollback can bring the stable revision back.
@@ -23,7 +23,7 @@ from orch_model.services.modes import desired_tasks, is_global, is_job, is_sched
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
-from orch_model.services.verdict import start_trial_of_count
+from orch_model.services.rollout_status import start_trial_of_count
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_IN_PROGRESS,
     RELEASE_OUTCOME_MONITORED,

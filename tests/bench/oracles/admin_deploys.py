@@ -77,7 +77,7 @@ def with_stand_ins(path: Path) -> list[str]:
 
 
 def deploy(folder: Path) -> tuple[str, bool, str]:
-    """Deploys and removes one application. Returns the verdict, whether it needed --grant, and the details."""
+    """Deploys and removes one application. Returns the result, whether it needed --grant, and the details."""
     file, name = folder / "compose.yml", re.sub(r"[^a-z0-9]", "", folder.name.lower())
     for network in with_stand_ins(file):
         orch("network", "create", network, check=False)
@@ -106,12 +106,12 @@ def deploy_all(names: list[str]) -> int:
             Path(context, "Dockerfile").write_text(_DOCKERFILE)
             orch("image", "build", "-t", "stand-in:1", context)
         for name in names or sorted(folder.name for folder in apps.iterdir()):
-            verdict, needs_grant, details = deploy(apps / name)
-            totals.update([verdict, *["needed --grant"] * needs_grant])
-            print(f"{name}: {verdict}{' with --grant' * needs_grant}: {details}", flush=True)
+            result, needs_grant, details = deploy(apps / name)
+            totals.update([result, *["needed --grant"] * needs_grant])
+            print(f"{name}: {result}{' with --grant' * needs_grant}: {details}", flush=True)
     finally:
         orch("playground", "down", check=False)
-    print(", ".join(f"{count} {verdict}" for verdict, count in sorted(totals.items())))
+    print(", ".join(f"{count} {result}" for result, count in sorted(totals.items())))
     return 1 if totals["refused by the policy"] else 0
 
 

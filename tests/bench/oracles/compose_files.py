@@ -1,4 +1,4 @@
-"""Compares orch's verdicts on Compose files with those of `docker stack config` and `docker compose config`.
+"""Compares orch's results for Compose files with those of `docker stack config` and `docker compose config`.
 
 Usage: python tests/bench/oracles/compose_files.py DIRECTORY [--compose PROGRAM] [--cache FILE]
 
@@ -55,29 +55,29 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--compose", default="docker compose", help="the Compose command")
-    parser.add_argument("--cache", type=Path, help="a JSON file that keeps the oracles' verdicts between runs")
+    parser.add_argument("--cache", type=Path, help="a JSON file that keeps the oracles' results between runs")
     arguments = parser.parse_args()
     for name in os.environ.keys() - {"PATH", "HOME", "PWD"}:
-        del os.environ[name]  # The verdicts must not depend on the caller's variables.
-    verdicts = json.loads(arguments.cache.read_text()) if arguments.cache and arguments.cache.exists() else {}
+        del os.environ[name]  # The results must not depend on the caller's variables.
+    results = json.loads(arguments.cache.read_text()) if arguments.cache and arguments.cache.exists() else {}
     totals: Counter[str] = Counter()
     for path in sorted(arguments.directory.resolve().rglob("*.y*ml")):
         if not path.is_file() or not _COMPOSE_FILE.search(path.read_bytes()):
             continue
         name = str(path.relative_to(arguments.directory.resolve()))
-        if name not in verdicts:
-            verdicts[name] = accepting_oracles(path, arguments.compose)
+        if name not in results:
+            results[name] = accepting_oracles(path, arguments.compose)
             if arguments.cache:
-                arguments.cache.write_text(json.dumps(verdicts))
+                arguments.cache.write_text(json.dumps(results))
         problems = orch_problems(path)
-        if not verdicts[name]:
+        if not results[name]:
             totals["refused by both oracles"] += 1
         elif problems:
             totals["refused by orch only"] += 1
-            print(f"{name} (accepted by {', '.join(verdicts[name])})", *problems, sep="\n    ", flush=True)
+            print(f"{name} (accepted by {', '.join(results[name])})", *problems, sep="\n    ", flush=True)
         else:
             totals["accepted"] += 1
-    print(", ".join(f"{count} {verdict}" for verdict, count in sorted(totals.items())))
+    print(", ".join(f"{count} {result}" for result, count in sorted(totals.items())))
     return 1 if totals["refused by orch only"] else 0
 
 

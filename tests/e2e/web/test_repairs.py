@@ -147,7 +147,9 @@ def test_a_restore_outlasts_its_tab_and_happens_once(cluster: Playground, sign_i
     assert re.search("sam.*restore volume shop_data to node-3", audit(cluster))
 
 
-def test_the_promotion_names_failed_requests_before_there_is_a_verdict(cluster: Playground, sign_in: SignIn) -> None:
+def test_the_promotion_names_failed_requests_before_the_rollout_has_failed(
+    cluster: Playground, sign_in: SignIn
+) -> None:
     """One error is enough for that. After a rollback, the heading offers no further one."""
     cluster.deploy("site", SITE % "")
     cluster.deploy("site", SITE % FAILS)

@@ -25,12 +25,12 @@ async def test_only_a_majority_replaces_a_stalled_leader_at_once(
     cluster: EtcdCluster, refuse_one: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A leader that is slow to answer one follower stays. It is replaced as soon as the second is refused too."""
-    verdicts: list[bool] = []
+    results: list[bool] = []
     is_suspected = Coordinator._is_suspected_by_majority
 
     def record(self: Coordinator) -> bool:
-        verdicts.append(is_suspected(self))
-        return verdicts[-1]
+        results.append(is_suspected(self))
+        return results[-1]
 
     monkeypatch.setattr(Coordinator, "_is_suspected_by_majority", record)
     monkeypatch.setattr(coordinator, "_MINORITY_PROBE_S", 600)
@@ -38,8 +38,8 @@ async def test_only_a_majority_replaces_a_stalled_leader_at_once(
     await cluster.agree()
     cluster.cut(1)
     refuse_one()
-    await until(lambda: len(verdicts) >= 3)
-    assert not any(verdicts)
+    await until(lambda: len(results) >= 3)
+    assert not any(results)
     assert cluster.engines[2].status().term == term
     refuse_one()
     assert (await cluster.leader()).status().term == term + 1

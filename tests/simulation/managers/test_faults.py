@@ -99,7 +99,7 @@ def test_an_exception_marks_one_service(site: str, ending: str, monkeypatch: pyt
         await cluster.apply(stack(service("bad", 3), service("web", 2)))
         await settle(cluster)
         assert named(cluster, "shop_bad").fault == f"the {stage} failed: ValueError: a bug"
-        assert evaluate_service(named(cluster, "shop_bad"), []).verdict is ServiceConvergence.FAILED
+        assert evaluate_service(named(cluster, "shop_bad"), []).status is ServiceConvergence.FAILED
         assert (named(cluster, "shop_web").fault, running(cluster, "shop_web")) == ("", 2)
         await cluster.stop()
         await cluster.start()

@@ -205,7 +205,7 @@ def test_redeploy_resumes_paused_update() -> None:
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_UPDATING
         assert cluster.store.all(Stack)[0].current.number == version
         await cluster.converge()
-        await asyncio.sleep(7)  # the verdict waits for a heartbeat, and looks for it once a second
+        await asyncio.sleep(7)  # the evaluation waits for a heartbeat, and looks for it once a second
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_COMPLETED
         await cluster.finish()
 

@@ -18,8 +18,8 @@ HALF = "update {max_failure_ratio: 0.5}"
 NO_RESTART = "task {restart {condition: RESTART_CONDITION_NONE}}"
 
 
-def verdict(cluster: Cluster) -> ServiceConvergence:
-    return evaluate_service(cluster.web, cluster.store.all(Task)).verdict
+def status_of(cluster: Cluster) -> ServiceConvergence:
+    return evaluate_service(cluster.web, cluster.store.all(Task)).status
 
 
 @pytest.mark.parametrize(
@@ -45,11 +45,11 @@ def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: 
             await cluster.deploy(shop(mode + V2 + change))
             assert types.UpdateState.Name(cluster.web.update_status.state) == f"UPDATE_STATE_{state}"
             assert len(before.intersection(cluster.running())) == kept
-            assert verdict(cluster) is not ServiceConvergence.CONVERGED
+            assert status_of(cluster) is not ServiceConvergence.CONVERGED
             if state == "COMPLETED":
                 assert "3 of 3 tasks failed" in cluster.web.update_status.message
             if NO_RESTART in change:
-                assert (verdict(cluster), len(cluster.store.all(Task))) == (ServiceConvergence.FAILED, 6)
+                assert (status_of(cluster), len(cluster.store.all(Task))) == (ServiceConvergence.FAILED, 6)
 
     run(scenario())
 
@@ -77,6 +77,6 @@ def test_a_rollback_that_continues_past_failures_is_not_a_success() -> None:
             cluster.behaviour.broken_env = "V=2"
             await cluster.roll_back()
             assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
-            assert verdict(cluster) is ServiceConvergence.FAILED
+            assert status_of(cluster) is ServiceConvergence.FAILED
 
     run(scenario())

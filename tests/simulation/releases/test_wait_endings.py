@@ -121,7 +121,7 @@ def test_a_drain_sees_crashes_whatever_the_clock_says(skew_s: int, monkeypatch: 
 
 
 def test_a_wait_for_a_container_ends() -> None:
-    """The leader has no verdict on a standalone container."""
+    """The leader has no rollout status for a standalone container."""
 
     async def scenario() -> None:
         async with deployed() as cluster:

@@ -123,7 +123,7 @@ def test_a_quiet_site_fails_until_it_answers() -> None:
 
 
 @pytest.mark.parametrize("repair", ["rollback", "port", "no route"])
-def test_a_verdict_ends_with_what_has_failed(repair: str) -> None:
+def test_a_route_failure_ends_with_what_has_failed(repair: str) -> None:
     """No request has to show it."""
 
     async def scenario(cluster: Routed) -> None:
@@ -174,7 +174,7 @@ def test_requests_that_reach_no_task(*, is_stopped: bool) -> None:
 
 
 def test_errors_through_one_node_name_it() -> None:
-    """When they spread, the verdict follows."""
+    """When they spread, the stored failure follows."""
 
     async def scenario(cluster: Routed) -> None:
         visit(cluster, 10, 10, connection_errors=10)
@@ -189,7 +189,7 @@ def test_errors_through_one_node_name_it() -> None:
 
 
 def test_a_new_task_in_the_stack_may_be_the_repair() -> None:
-    """The verdict stays if the errors go on. Otherwise a quiet site need not wait for visitors."""
+    """The failure stays if the errors go on. Otherwise a quiet site need not wait for visitors."""
 
     async def scenario(cluster: Routed) -> None:
         await cluster.apply(shop(ROUTE))
@@ -262,7 +262,7 @@ def find(cluster: Routed, *findings: types.TaskFinding.ValueType) -> None:
         agent.findings = list(findings)
 
 
-def test_tasks_are_examined_only_during_a_verdict() -> None:
+def test_tasks_are_examined_only_while_a_route_is_failing() -> None:
     """A finding is written once, survives an election, and goes when the tasks no longer show it."""
 
     async def scenario(cluster: Routed) -> None:

@@ -18,7 +18,7 @@ from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import is_global, is_job
-from orch_model.services.verdict import Evidence, judge
+from orch_model.services.rollout_status import Evidence, judge
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec, Team
 from orch_proto.types_pb2 import (

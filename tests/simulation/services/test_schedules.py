@@ -94,7 +94,7 @@ async def test_a_deploy_neither_starts_nor_stops_a_run(cluster: ScheduleCluster)
     spec.task.container.image = "job:2"
     await cluster.deploy(spec, web)
     assert cluster.running() == before
-    assert evaluate_service(cluster.job, before).verdict is ServiceConvergence.CONVERGED
+    assert evaluate_service(cluster.job, before).status is ServiceConvergence.CONVERGED
     await cluster.end_programs()
     await cluster.next_minute()
     assert {task.spec.container.image for task in cluster.running()} == {"web:1", "job:2"}

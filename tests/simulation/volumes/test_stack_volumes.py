@@ -43,7 +43,7 @@ async def remove(cluster: SimulatedCluster, name: str = "app") -> None:
     await asyncio.sleep(20)
 
 
-async def verdicts(cluster: SimulatedCluster) -> dict[str, str]:
+async def decisions(cluster: SimulatedCluster) -> dict[str, str]:
     return {each.name: each.keep_reason or each.obstacle for each in await client(cluster).stacks.volumes("app")}
 
 
@@ -60,12 +60,12 @@ async def test_own_volumes_go_and_external_ones_stay(cluster: SimulatedCluster) 
     await deploy(cluster, "app", "app_old", "app_precious", slots, replicas=2)
     await deploy(cluster, "app", slots, external="app_precious")
     expected = {"app_db-1": "", "app_db-2": "", "app_old": "", "app_precious": "it is external"}
-    assert await verdicts(cluster) == expected
+    assert await decisions(cluster) == expected
     with pytest.raises(FailedPrecondition, match="is deployed"):
         await delete(cluster)
     await remove(cluster, "app_x")
     await remove(cluster)
-    assert await verdicts(cluster) == expected
+    assert await decisions(cluster) == expected
     assert await delete(cluster) == ["app_db-1", "app_db-2", "app_old"]
     assert not copies(cluster, "app_old")
 
@@ -78,10 +78,10 @@ async def test_a_volume_with_another_user_stays(cluster: SimulatedCluster) -> No
     await remove(cluster)
     await deploy(cluster, "other", external="app_data", replicas=0)
     assert not await client(cluster).stacks.remove_volumes("app", listed)
-    assert await verdicts(cluster) == {"app_data": "other_db uses it"}
+    assert await decisions(cluster) == {"app_data": "other_db uses it"}
     await deploy(cluster, "other", external="app_data")
     await deploy(cluster, "other")
-    assert await verdicts(cluster) == {"app_data": "a rollback of other_db needs it"}
+    assert await decisions(cluster) == {"app_data": "a rollback of other_db needs it"}
 
 
 @simulated
@@ -92,7 +92,7 @@ async def test_a_shared_name_keeps_the_data_of_a_removed_stack(cluster: Simulate
     await deploy(cluster, "prod", "first", "second")
     await remove(cluster, "prod")
     await deploy(cluster, "app", "first", "second")
-    assert await verdicts(cluster) == dict.fromkeys(("first", "second"), "it has data of stack prod")
+    assert await decisions(cluster) == dict.fromkeys(("first", "second"), "it has data of stack prod")
     await remove(cluster)
     assert not await delete(cluster)
 
@@ -109,7 +109,7 @@ async def test_copies_with_other_data_and_backups_stay(cluster: SimulatedCluster
     cluster.agents[0].volumes.volumes.add(name="data", labels={NAMESPACE_LABEL: "app"}, is_empty=True)
     await remove(cluster, "shop")
     await remove(cluster)
-    assert "before a restore" in (await verdicts(cluster))["app_b-before-restore-20270101-000000"]
+    assert "before a restore" in (await decisions(cluster))["app_b-before-restore-20270101-000000"]
     assert await delete(cluster) == ["app_b"]
     assert (cluster.store.get(BackupRecord, backups.id) or backups).kept_until_unix_ms >= 5
 
@@ -122,7 +122,7 @@ async def test_a_diverged_copy_stays(cluster: SimulatedCluster) -> None:
     cluster.agents[0].volumes.volumes.add(name="app_data", labels={NAMESPACE_LABEL: "app"})
     await cluster.store.update(lambda transaction: transaction.create(copy), reason="test")
     await remove(cluster)
-    assert "diverged" in (await verdicts(cluster))["app_data"]
+    assert "diverged" in (await decisions(cluster))["app_data"]
     assert not await delete(cluster)
 
 

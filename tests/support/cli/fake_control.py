@@ -23,8 +23,8 @@ from orch_cli.dispatch import Invocation, dispatch
 from orch_cli.output.waiting import EXIT_STATUS
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
+from orch_model.services.rollout_status import Evidence, judge
 from orch_model.services.task_counts import count_tasks
-from orch_model.services.verdict import Evidence, judge
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
@@ -86,9 +86,9 @@ class FakeControl(ControlServicer):
     def _judge(self) -> None:
         for service in self.services():
             tasks = [task for task in self.objects[OBJECT_KIND_TASK].values() if task.service_id == service.id]
-            verdict = judge(Evidence(service, tasks, lambda _: False, now_unix_ms()))
-            if (verdict.outcome, verdict.cause) != (service.outcome, service.trial.cause):
-                service.outcome, service.trial.cause = verdict.outcome, verdict.cause
+            status = judge(Evidence(service, tasks, lambda _: False, now_unix_ms()))
+            if (status.outcome, status.cause) != (service.outcome, service.trial.cause):
+                service.outcome, service.trial.cause = status.outcome, status.cause
                 self.notify(control.WATCH_ACTION_UPDATED, wrap(OBJECT_KIND_SERVICE, service))
 
     def drop(self, kind: int, identifier: str) -> None:

@@ -229,12 +229,12 @@ class Client:
             metadata = (("orch-stale", "1"),) if self.stale else ()
             response = shown(await call(request, timeout=CALL_LIMIT_S, metadata=metadata))
         except grpc.aio.AioRpcError as error:
-            verdict = classify_error(error)
-            if verdict is None:
+            error_outcome = classify_error(error)
+            if error_outcome is None:
                 reason = (error.details() or "").split("\n")
                 self.history.refuse(reason[1] if len(reason) > 1 else "nothing is listening")
                 return None
-            outcome = verdict
+            outcome = error_outcome
         answered_ns = NEVER_NS if outcome is Outcome.UNKNOWN else self.history.now_ns()
         fields = {**request_fields, **response}
         self.history.add(Operation(self.name, action, key, invoked_ns, answered_ns, outcome, **fields))

@@ -20,7 +20,7 @@ S = TypeVar("S", bound=Hashable)
 MAX_CONFIGURATIONS = 1_000_000
 
 
-class Verdict(Enum):
+class CheckResult(Enum):
     """The outcome of a search."""
 
     LINEARIZABLE = "linearizable"
@@ -33,7 +33,7 @@ class Verdict(Enum):
 class Finding(Generic[S]):
     """The result of a search."""
 
-    verdict: Verdict
+    result: CheckResult
     #: A valid order of all operations, or the longest valid prefix found.
     order: list[Operation]
     #: The state after ``order``.
@@ -95,9 +95,9 @@ class Search(Generic[S]):
             raise ValueError("an operation of unknown outcome may take effect after the history's end")
         states = set()
         for finding in self._search(self.model.initial() if initial is None else initial):
-            if finding.verdict is Verdict.UNDECIDED:
+            if finding.result is CheckResult.UNDECIDED:
                 return None
-            if finding.verdict is Verdict.LINEARIZABLE:
+            if finding.result is CheckResult.LINEARIZABLE:
                 states.add(finding.state)
         return states
 
@@ -113,7 +113,7 @@ class Search(Generic[S]):
             frame = frames[-1]
             if self._next[end] == end:
                 found = True
-                yield Finding(Verdict.LINEARIZABLE, self._order(frames), frame.state, len(seen))
+                yield Finding(CheckResult.LINEARIZABLE, self._order(frames), frame.state, len(seen))
                 done = self._backtrack(frames, done)
                 continue
             chosen = next(frame.candidates, None)
@@ -132,7 +132,7 @@ class Search(Generic[S]):
             if configuration in seen:
                 continue
             if len(seen) >= self.max_configurations:
-                yield Finding(Verdict.UNDECIDED, best, best_state, len(seen))
+                yield Finding(CheckResult.UNDECIDED, best, best_state, len(seen))
                 return
             seen.add(configuration)
             frame.chosen, done = chosen, now_done
@@ -140,7 +140,7 @@ class Search(Generic[S]):
                 self._unlink(chosen)
             frames.append(_Frame(state, self._candidates(done)))
         if not found:
-            yield Finding(Verdict.NOT_LINEARIZABLE, best, best_state, len(seen))
+            yield Finding(CheckResult.NOT_LINEARIZABLE, best, best_state, len(seen))
 
     def _candidates(self, done: int) -> Iterator[int]:
         """Returns the operations invoked before the earliest remaining response.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import TypeVar
 
-from support.linearizability.checker import Finding, Search, Verdict
+from support.linearizability.checker import CheckResult, Finding, Search
 from support.linearizability.history import NEVER_NS, Operation, by_key, cut
 from support.linearizability.models import Model
 
@@ -18,7 +18,7 @@ _SHRINK_SEARCHES = 2_000
 _SHOWN_OPERATIONS = 24
 
 
-class NotLinearizable(AssertionError):  # noqa: N818 - named after the verdict
+class NotLinearizable(AssertionError):  # noqa: N818 - named after the result
     """The operations on an object have no valid order, or none was found within the limit."""
 
 
@@ -39,12 +39,12 @@ def assert_linearizable(model: Model[S], operations: Sequence[Operation]) -> int
     for key, part in by_key(operations).items():
         finding = Search(model, part).run()
         total += finding.configurations
-        if finding.verdict is Verdict.UNDECIDED:
+        if finding.result is CheckResult.UNDECIDED:
             raise NotLinearizable(
                 f"key {key!r}: undecided after {finding.configurations} configurations of {len(part)} operations; "
                 f"shorten the run, or use more keys"
             )
-        if finding.verdict is Verdict.NOT_LINEARIZABLE:
+        if finding.result is CheckResult.NOT_LINEARIZABLE:
             raise NotLinearizable(f"key {key!r}: {counterexample(model, part)}")
     return total
 
@@ -86,7 +86,7 @@ def _describe_longest_order(
 
 def _fails(model: Model[S], operations: Sequence[Operation], initial: S) -> bool:
     search = Search(model, operations, max_configurations=_SHRINK_CONFIGURATIONS)
-    return search.run(initial).verdict is Verdict.NOT_LINEARIZABLE
+    return search.run(initial).result is CheckResult.NOT_LINEARIZABLE
 
 
 def _shortest_prefix(model: Model[S], operations: Sequence[Operation]) -> list[Operation]:

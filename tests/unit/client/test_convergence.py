@@ -52,7 +52,7 @@ def test_converges_when_all_desired_tasks_run() -> None:
     service = make_service()
     tasks = [make_task(service, 1, RUNNING), make_task(service, 2, RUNNING), make_task(service, 1, FAILED, SHUTDOWN)]
     assert evaluate_service(service, tasks) == ServiceProgress("shop_web", 2, 2, 0, ServiceConvergence.CONVERGED)
-    assert evaluate_service(service, tasks[:1]).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, tasks[:1]).status is ServiceConvergence.WORKING
 
 
 def test_completed_task_counts_as_done() -> None:
@@ -60,31 +60,31 @@ def test_completed_task_counts_as_done() -> None:
     service = make_service()
     service.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     tasks = [make_task(service, 1, RUNNING), make_task(service, 2, TaskState.TASK_STATE_COMPLETE, SHUTDOWN)]
-    assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
+    assert evaluate_service(service, tasks).status is ServiceConvergence.CONVERGED
     service.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ANY
-    assert evaluate_service(service, tasks).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, tasks).status is ServiceConvergence.WORKING
 
 
 def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
     """A global service cannot converge until its nodes are counted. After an update, a node may keep its old task."""
     service = make_service()
     getattr(service.spec.mode, "global").SetInParent()
-    assert evaluate_service(service, []).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, []).status is ServiceConvergence.WORKING
     service.global_nodes = 0
     nowhere = evaluate_service(service, [])
-    assert (nowhere.verdict, nowhere.reason) == (
+    assert (nowhere.status, nowhere.reason) == (
         ServiceConvergence.CONVERGED,
         "no active node meets its constraints",
     )
     service.global_nodes = 2
     tasks = [make_task(service, 0, RUNNING), make_task(service, 0, RUNNING)]
-    assert evaluate_service(service, tasks[:1]).verdict is ServiceConvergence.WORKING
-    assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
+    assert evaluate_service(service, tasks[:1]).status is ServiceConvergence.WORKING
+    assert evaluate_service(service, tasks).status is ServiceConvergence.CONVERGED
     tasks[0].spec_version, tasks[0].spec.container.image = 4, "web:0"
     service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    assert evaluate_service(service, tasks).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, tasks).status is ServiceConvergence.WORKING
     service.update_status.state = UpdateState.UPDATE_STATE_COMPLETED
-    assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
+    assert evaluate_service(service, tasks).status is ServiceConvergence.CONVERGED
 
 
 def test_exhausted_attempts_end_the_wait() -> None:
@@ -94,20 +94,20 @@ def test_exhausted_attempts_end_the_wait() -> None:
     failed = [
         make_task(service, 1, FAILED, SHUTDOWN, timestamp_unix_ms=moment, error=f"exit {moment}") for moment in (1, 2)
     ]
-    assert evaluate_service(service, failed[:1]).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, failed[:1]).status is ServiceConvergence.WORKING
     progress = evaluate_service(service, failed)
-    assert progress.verdict is ServiceConvergence.FAILED
+    assert progress.status is ServiceConvergence.FAILED
     assert "exit 2" in progress.reason
     assert progress.failing_task == failed[1].id
     assert exit_status([progress]) == 1
-    assert evaluate_service(service, [*failed, make_task(service, 1, STARTING)]).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, [*failed, make_task(service, 1, STARTING)]).status is ServiceConvergence.WORKING
 
 
 def test_zero_replicas_converge() -> None:
     """A service with zero replicas converges once no task is meant to run."""
     service = make_service(0)
-    assert evaluate_service(service, []).verdict is ServiceConvergence.CONVERGED
-    assert evaluate_service(service, [make_task(service, 1, RUNNING)]).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, []).status is ServiceConvergence.CONVERGED
+    assert evaluate_service(service, [make_task(service, 1, RUNNING)]).status is ServiceConvergence.WORKING
 
 
 def test_tasks_of_an_older_specification_are_not_up_to_date() -> None:
@@ -135,9 +135,9 @@ def test_a_running_update_is_waited_for() -> None:
         UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: ServiceConvergence.PAUSED,
         UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
     }
-    for state, verdict in expected.items():
+    for state, status in expected.items():
         service.update_status.state = state
-        assert evaluate_service(service, tasks).verdict is verdict
+        assert evaluate_service(service, tasks).status is status
 
 
 def test_unplaced_only_if_no_missing_task_has_a_node() -> None:
@@ -145,8 +145,8 @@ def test_unplaced_only_if_no_missing_task_has_a_node() -> None:
     service = make_service()
     waiting = make_task(service, 2, PENDING, message=NO_NODE, notice=NO_NODE, unschedulable=True)
     stuck = evaluate_service(service, [make_task(service, 1, RUNNING), waiting])
-    assert (stuck.verdict, stuck.reason) == (ServiceConvergence.UNPLACED, f"web.2: {NO_NODE}")
-    assert evaluate_service(service, [make_task(service, 1, STARTING), waiting]).verdict is ServiceConvergence.WORKING
+    assert (stuck.status, stuck.reason) == (ServiceConvergence.UNPLACED, f"web.2: {NO_NODE}")
+    assert evaluate_service(service, [make_task(service, 1, STARTING), waiting]).status is ServiceConvergence.WORKING
 
 
 def test_the_reason_is_the_newest_failure_of_a_slot_that_is_missing() -> None:
@@ -174,12 +174,12 @@ def test_failing_health_checks_are_reported() -> None:
     assert evaluate_service(service, [task]).reason == "web.1: the health check failed 3 times: connection refused"
 
 
-def progress(verdict: ServiceConvergence) -> ServiceProgress:
-    return ServiceProgress("x", 1, 0, 0, verdict)
+def progress(status: ServiceConvergence) -> ServiceProgress:
+    return ServiceProgress("x", 1, 0, 0, status)
 
 
 @pytest.mark.parametrize(
-    ("verdicts", "status", "stuck"),
+    ("statuses", "status", "stuck"),
     [
         ([ServiceConvergence.CONVERGED, ServiceConvergence.CONVERGED], 0, False),
         ([], 0, False),
@@ -193,12 +193,12 @@ def progress(verdict: ServiceConvergence) -> ServiceProgress:
     ],
 )
 def test_exit_status_depends_on_all_services(
-    verdicts: list[ServiceConvergence],
+    statuses: list[ServiceConvergence],
     status: int | None,
     stuck: bool,  # noqa: FBT001 - a parameter of the table
 ) -> None:
     """The exit status of a deploy depends on all its services."""
-    services = [progress(verdict) for verdict in verdicts]
+    services = [progress(each) for each in statuses]
     assert exit_status(services) == status
     assert is_stuck(services) is stuck
 
@@ -217,11 +217,11 @@ def test_arbitrary_tasks_are_counted_correctly(
     tasks = [make_task(service, slot, state, desired) for slot, state, desired in task_specs]
     (result,) = evaluate_services([service], {service.id: tasks}).values()
     assert result.running == sum(state == RUNNING for _, state, _ in task_specs)
-    if result.verdict is ServiceConvergence.CONVERGED:
+    if result.status is ServiceConvergence.CONVERGED:
         assert result.running == 3
         assert not result.reason
     else:
-        assert result.verdict in (ServiceConvergence.WORKING, ServiceConvergence.UNPLACED)
+        assert result.status in (ServiceConvergence.WORKING, ServiceConvergence.UNPLACED)
 
 
 def test_removed_services_are_ignored() -> None:

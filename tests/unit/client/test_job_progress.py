@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from orch._convergence.progress import ServiceConvergence
-from orch._convergence.verdicts import VerdictReader
+from orch._convergence.rollout_status import RolloutStatusReader
 from orch_manager.state import task_states
-from orch_model.services.verdict import Evidence, judge
+from orch_model.services.rollout_status import Evidence, judge
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
 
-def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> ServiceConvergence:
+def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> ServiceConvergence:
     """Evaluates a job, given the states of the successive attempts in each slot."""
     job = Service(id="job", spec_version=1)
     job.spec.mode.replicated_job.total_completions = len(slots)
@@ -27,7 +27,7 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
             tasks.append(task)
     judged = judge(Evidence(job, tasks, lambda _: False, now_ms=1000))
     job.outcome, job.trial.cause = judged.outcome, judged.cause
-    return VerdictReader().evaluate([job], {"job": tasks}, now_ms=1000)[0].verdict
+    return RolloutStatusReader().evaluate([job], {"job": tasks}, now_ms=1000)[0].status
 
 
 @pytest.mark.parametrize(
@@ -46,10 +46,10 @@ def test_a_job_is_judged_by_its_completions(
     first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: ServiceConvergence
 ) -> None:
     """Running is not enough, queueing behind the job's own tasks is progress, and a crash loop is a failure."""
-    assert verdict(first, second) is expected
+    assert status_of(first, second) is expected
 
 
 def test_limited_retries_are_awaited() -> None:
     """A job with max_attempts fails the deploy only when it has used them up."""
-    assert verdict([task_states.FAILED] * 5 + [task_states.READY], max_attempts=5) is ServiceConvergence.WORKING
-    assert verdict([task_states.FAILED] * 6, max_attempts=5) is ServiceConvergence.FAILED
+    assert status_of([task_states.FAILED] * 5 + [task_states.READY], max_attempts=5) is ServiceConvergence.WORKING
+    assert status_of([task_states.FAILED] * 6, max_attempts=5) is ServiceConvergence.FAILED

@@ -1,16 +1,16 @@
-"""The leader's verdict on a change, and how a deploy reports it."""
+"""The leader's rollout status for a change, and how a deploy reports it."""
 
 from __future__ import annotations
 
 import pytest
 
 from orch._convergence.progress import ServiceConvergence, ServiceProgress
-from orch._convergence.verdicts import VerdictReader
+from orch._convergence.rollout_status import RolloutStatusReader
 from orch._convergence.wait import is_stuck
-from orch_manager.releases.service_outcomes import record_verdict
+from orch_manager.releases.service_outcomes import record_rollout_status
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.services.verdict import Evidence, judge, start_trial
+from orch_model.services.rollout_status import Evidence, judge, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -34,7 +34,7 @@ class Stack:
             service.spec.annotations.name = name
             service.spec.mode.replicated.replicas = 1
             self._add(name)
-        self.reader, self._skew_ms = VerdictReader(), skew_s * 1000
+        self.reader, self._skew_ms = RolloutStatusReader(), skew_s * 1000
         self.status(0)
 
     def _add(self, name: str) -> Task:
@@ -75,7 +75,7 @@ class Stack:
         for each in self.services.values():
             state.put(each)
         transaction = Transaction(PendingState(state), now_ms)
-        record_verdict(transaction, service, self.tasks[service.id], 0, lambda _node_id: 0)
+        record_rollout_status(transaction, service, self.tasks[service.id], 0, lambda _node_id: 0)
         service.CopyFrom(transaction.get(Service, service.id) or service)
 
 
@@ -95,7 +95,7 @@ def test_old_tasks_are_not_monitored() -> None:
     """A deploy that changes nothing returns at once."""
     stack = Stack("web")
     stack.start("web").running_since_unix_ms = EPOCH_MS
-    stack.reader = VerdictReader()
+    stack.reader = RolloutStatusReader()
     assert stack.status(60) == 0
 
 
@@ -116,8 +116,8 @@ def test_only_an_update_tolerates_failed_slots(*, is_later: bool) -> None:
     web.trial.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
     stack.end("web")
     stack.end("web")
-    verdict = judge(Evidence(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1))
-    assert verdict.outcome == (objects.RELEASE_OUTCOME_FAILED if is_later else objects.RELEASE_OUTCOME_SUCCEEDED)
+    status = judge(Evidence(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1))
+    assert status.outcome == (objects.RELEASE_OUTCOME_FAILED if is_later else objects.RELEASE_OUTCOME_SUCCEEDED)
 
 
 def test_an_update_is_waited_out() -> None:
@@ -167,8 +167,8 @@ def test_crashes_are_tolerated_while_other_services_start() -> None:
 def test_a_failure_ends_the_wait_beside_other_problems() -> None:
     """A failed service beside a paused or unplaced one does not run into the timeout."""
     failed, paused, unplaced = (
-        ServiceProgress("x", 1, 0, 0, verdict)
-        for verdict in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.UNPLACED)
+        ServiceProgress("x", 1, 0, 0, status)
+        for status in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.UNPLACED)
     )
     assert exit_status([failed, paused]) == 1
     assert is_stuck([failed, unplaced])
@@ -241,6 +241,6 @@ def test_an_earlier_crash_is_not_reported() -> None:
     stack.end("web")
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     start_trial(stack.services["web"], EPOCH_MS)
-    stack.reader = VerdictReader(EPOCH_MS)
+    stack.reader = RolloutStatusReader(EPOCH_MS)
     assert [stack.status(0), stack.status(1)] == [0, 0]
     assert stack.progress[0].crashes == 0

@@ -21,7 +21,7 @@ ALLOW, ERRNO = 0x7FFF0000, 0x00050000
 READ, SOCKET, CLONE, CHROOT, MOUNT, UNSHARE, KEYCTL, CLONE3 = 0, 41, 56, 161, 165, 272, 250, 435
 
 
-def verdict(program: bytes, number: int, *arguments: int, architecture: int = X86_64) -> int:
+def action_for(program: bytes, number: int, *arguments: int, architecture: int = X86_64) -> int:
     """Interprets the BPF instructions that libseccomp emits (Documentation/networking/filter.rst)."""
     code = [*struct.iter_unpack("=HBBI", program)]
     data = struct.pack("=IIQ6Q", number, architecture, 0, *arguments, *[0] * (6 - len(arguments)))
@@ -47,23 +47,23 @@ def default_filter(*capabilities: str) -> bytes:
     return seccomp.compile_filter(resolve_profile(default_profile(), capabilities, HOST))[0]
 
 
-def test_default_filter_verdicts() -> None:
+def test_default_filter_actions() -> None:
     """Ordinary calls pass, dangerous ones are denied without the capability, and unknown ones return ENOSYS."""
     program = default_filter(*DEFAULT_CAPABILITIES)
     refused, unknown = ERRNO | errno.EPERM, ERRNO | errno.ENOSYS
-    assert verdict(program, READ) == verdict(program, CHROOT) == ALLOW
-    assert verdict(program, MOUNT) == verdict(program, KEYCTL) == refused
-    assert verdict(program, CLONE3) == verdict(program, 5000) == unknown
-    assert verdict(program, CLONE, 17) == verdict(program, UNSHARE, 0x200) == ALLOW
+    assert action_for(program, READ) == action_for(program, CHROOT) == ALLOW
+    assert action_for(program, MOUNT) == action_for(program, KEYCTL) == refused
+    assert action_for(program, CLONE3) == action_for(program, 5000) == unknown
+    assert action_for(program, CLONE, 17) == action_for(program, UNSHARE, 0x200) == ALLOW
     for namespace in (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000):
-        assert verdict(program, CLONE, namespace | 17) == verdict(program, UNSHARE, namespace) == refused
-    assert verdict(program, SOCKET, 2) == ALLOW
-    assert verdict(program, SOCKET, 40) == ERRNO | errno.EAFNOSUPPORT
-    assert verdict(program, 3, architecture=I386) == ALLOW
-    assert verdict(program, READ, architecture=OTHER) not in (ALLOW, refused, unknown)
-    assert verdict(default_filter(), CHROOT) == refused
+        assert action_for(program, CLONE, namespace | 17) == action_for(program, UNSHARE, namespace) == refused
+    assert action_for(program, SOCKET, 2) == ALLOW
+    assert action_for(program, SOCKET, 40) == ERRNO | errno.EAFNOSUPPORT
+    assert action_for(program, 3, architecture=I386) == ALLOW
+    assert action_for(program, READ, architecture=OTHER) not in (ALLOW, refused, unknown)
+    assert action_for(default_filter(), CHROOT) == refused
     admin = default_filter("CAP_SYS_ADMIN")
-    assert verdict(admin, MOUNT) == verdict(admin, CLONE3) == verdict(admin, UNSHARE, 0x20000) == ALLOW
+    assert action_for(admin, MOUNT) == action_for(admin, CLONE3) == action_for(admin, UNSHARE, 0x20000) == ALLOW
 
 
 @pytest.mark.parametrize("ignored", [0, 1 << 32, 1 << 63])
@@ -72,11 +72,11 @@ def test_upper_half_of_an_argument_opens_nothing(ignored: int) -> None:
     program = default_filter(*DEFAULT_CAPABILITIES)
     for family in range(64):
         expected = ERRNO | errno.EAFNOSUPPORT if family == 40 else ALLOW
-        assert verdict(program, SOCKET, family | ignored) == expected
-        assert verdict(program, 359, family | ignored, architecture=I386) == expected
+        assert action_for(program, SOCKET, family | ignored) == expected
+        assert action_for(program, 359, family | ignored, architecture=I386) == expected
     for call in (CLONE, UNSHARE):
-        assert verdict(program, call, 0x10000000 | ignored) == ERRNO | errno.EPERM
-    assert verdict(program, 135, 0x40000 | ignored) != ALLOW  # personality(ADDR_NO_RANDOMIZE)
+        assert action_for(program, call, 0x10000000 | ignored) == ERRNO | errno.EPERM
+    assert action_for(program, 135, 0x40000 | ignored) != ALLOW  # personality(ADDR_NO_RANDOMIZE)
 
 
 @pytest.mark.parametrize(("architecture", "fcntl"), [(X86_64, 72), (I386, 55), (I386, 221)])
@@ -86,7 +86,7 @@ def test_only_leases_are_refused_by_fcntl(architecture: int, fcntl: int) -> None
     for command in (*range(64), *range(1024, 1056)):
         expected = ERRNO | errno.EINVAL if command in (1024, 1040) else ALLOW
         for ignored in (0, 1 << 32):
-            assert verdict(program, fcntl, 3, command | ignored, architecture=architecture) == expected
+            assert action_for(program, fcntl, 3, command | ignored, architecture=architecture) == expected
 
 
 @pytest.mark.parametrize("capabilities", [(), DEFAULT_CAPABILITIES, tuple(NUMBERS)], ids=["none", "default", "all"])

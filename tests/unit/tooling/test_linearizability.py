@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from support.linearizability.checker import Search, Verdict, check
+from support.linearizability.checker import CheckResult, Search, check
 from support.linearizability.explain import NotLinearizable, assert_linearizable, counterexample
 from support.linearizability.generated import brute_force_check, register_history, set_history
 from support.linearizability.history import NEVER_NS, Action, History, Operation, Outcome, cut, load
@@ -104,9 +104,11 @@ KNOWN = {
 
 @pytest.mark.parametrize(("linearizable", "lines"), KNOWN.values(), ids=KNOWN.keys())
 def test_small_histories(linearizable: bool, lines: list[str]) -> None:  # noqa: FBT001 - a column of the table
-    """Both checkers give the expected verdict for each handwritten history."""
+    """Both checkers give the expected result for each handwritten history."""
     history = [op(line) for line in lines]
-    assert check(Register(), history).verdict is (Verdict.LINEARIZABLE if linearizable else Verdict.NOT_LINEARIZABLE)
+    assert check(Register(), history).result is (
+        CheckResult.LINEARIZABLE if linearizable else CheckResult.NOT_LINEARIZABLE
+    )
     assert brute_force_check(Register(), history) is linearizable
 
 
@@ -115,7 +117,7 @@ def test_small_histories(linearizable: bool, lines: list[str]) -> None:  # noqa:
 def test_valid_register_history_is_accepted(rng: random.Random, clients: int, count: int) -> None:
     """Every history of a correct register is linearizable, including unknown outcomes."""
     history = register_history(rng, clients, count)
-    assert check(Register(), history).verdict is Verdict.LINEARIZABLE
+    assert check(Register(), history).result is CheckResult.LINEARIZABLE
 
 
 @given(seeds, st.integers(2, 5), st.integers(2, 40), st.sampled_from(["lost", "stale", "invented", "twice"]))
@@ -138,10 +140,10 @@ def test_register_anomalies_are_detected(rng: random.Random, clients: int, count
     }[how]
     if how == "lost":  # a removal with an unknown outcome could explain the loss
         last[0] = Operation("c0", Action.REMOVE, "k", end_ns + 1, end_ns + 2, Outcome.DONE)
-        if check(Register(), [*history, *last]).verdict is not Verdict.LINEARIZABLE:
+        if check(Register(), [*history, *last]).result is not CheckResult.LINEARIZABLE:
             last = last[1:]
-    assert check(Register(), [*history, *last]).verdict is Verdict.LINEARIZABLE
-    assert check(Register(), [*history, *last, wrong]).verdict is Verdict.NOT_LINEARIZABLE
+    assert check(Register(), [*history, *last]).result is CheckResult.LINEARIZABLE
+    assert check(Register(), [*history, *last, wrong]).result is CheckResult.NOT_LINEARIZABLE
 
 
 @given(seeds, st.integers(2, 3), st.integers(1, 6))
@@ -156,8 +158,8 @@ def test_register_search_matches_brute_force(rng: random.Random, clients: int, c
             other = rng.choice(history)
             fields = {"value": other.value or operation.value, "version": other.version or operation.version}
         mutated.append(replace(operation, **fields))  # type: ignore[arg-type]
-    expected = Verdict.LINEARIZABLE if brute_force_check(Register(), mutated) else Verdict.NOT_LINEARIZABLE
-    assert check(Register(), mutated).verdict is expected
+    expected = CheckResult.LINEARIZABLE if brute_force_check(Register(), mutated) else CheckResult.NOT_LINEARIZABLE
+    assert check(Register(), mutated).result is expected
 
 
 @given(seeds, st.integers(1, 6), st.integers(0, 80))
@@ -165,7 +167,7 @@ def test_register_search_matches_brute_force(rng: random.Random, clients: int, c
 def test_valid_set_history_is_accepted(rng: random.Random, clients: int, count: int) -> None:
     """Every history of a correct set is linearizable, including unknown outcomes."""
     history = set_history(rng, clients, count)
-    assert check(GrowingSet(), history).verdict is Verdict.LINEARIZABLE
+    assert check(GrowingSet(), history).result is CheckResult.LINEARIZABLE
 
 
 @given(seeds, st.integers(1, 3), st.integers(1, 6))
@@ -177,26 +179,26 @@ def test_set_search_matches_brute_force(rng: random.Random, clients: int, count:
         replace(operation, elements=rng.choice(history).elements) if rng.random() < 0.3 else operation
         for operation in history
     ]
-    expected = Verdict.LINEARIZABLE if brute_force_check(GrowingSet(), mutated) else Verdict.NOT_LINEARIZABLE
-    assert check(GrowingSet(), mutated).verdict is expected
+    expected = CheckResult.LINEARIZABLE if brute_force_check(GrowingSet(), mutated) else CheckResult.NOT_LINEARIZABLE
+    assert check(GrowingSet(), mutated).result is expected
 
 
 def test_lost_set_element_is_detected() -> None:
     """An acknowledged element must appear in every later list, and lists must not contradict each other."""
     added = [op("0-1 add a"), op("2-? add b"), op("3-5 add c")]
-    assert check(GrowingSet(), [*added, listed("6-7", "a", "c")]).verdict is Verdict.LINEARIZABLE
-    assert check(GrowingSet(), [*added, listed("6-7", "a")]).verdict is Verdict.NOT_LINEARIZABLE
-    assert check(GrowingSet(), [*added, listed("2-4", "a", "b")]).verdict is Verdict.LINEARIZABLE
+    assert check(GrowingSet(), [*added, listed("6-7", "a", "c")]).result is CheckResult.LINEARIZABLE
+    assert check(GrowingSet(), [*added, listed("6-7", "a")]).result is CheckResult.NOT_LINEARIZABLE
+    assert check(GrowingSet(), [*added, listed("2-4", "a", "b")]).result is CheckResult.LINEARIZABLE
     crossed = [listed("2-4", "a", "b"), listed("2-4", "a", "c")]
-    assert check(GrowingSet(), [*added, *crossed]).verdict is Verdict.NOT_LINEARIZABLE
+    assert check(GrowingSet(), [*added, *crossed]).result is CheckResult.NOT_LINEARIZABLE
 
 
 def test_search_limit() -> None:
     """A search that reaches its limit is undecided."""
     at_once = [op(f"0-9 write v{number}") for number in range(12)]
     history = [op("0-0 create a"), *at_once, op("10-11 read never @1")]
-    assert Search(Register(), history, max_configurations=500).run().verdict is Verdict.UNDECIDED
-    assert Search(Register(), history).run().verdict is Verdict.NOT_LINEARIZABLE
+    assert Search(Register(), history, max_configurations=500).run().result is CheckResult.UNDECIDED
+    assert Search(Register(), history).run().result is CheckResult.NOT_LINEARIZABLE
 
 
 def test_many_unknown_outcomes_are_decided() -> None:
@@ -205,7 +207,7 @@ def test_many_unknown_outcomes_are_decided() -> None:
         f"2-? {action}" for number in range(10) for action in ("remove", f"create c{number}", f"write w{number}")
     ]
     operations = [op(line) for line in ("0-1 create a @1", *unknown, "3-4 write b @9", "5-6 read a @1")]
-    assert Search(Register(), operations, max_configurations=10_000).run().verdict is Verdict.NOT_LINEARIZABLE
+    assert Search(Register(), operations, max_configurations=10_000).run().result is CheckResult.NOT_LINEARIZABLE
 
 
 def test_counterexample_is_small() -> None:
@@ -237,7 +239,7 @@ def test_keys_are_checked_separately() -> None:
 def test_linearizability_is_prefix_closed(rng: random.Random, clients: int, count: int, at_ns: int) -> None:
     """Every prefix of a linearizable history is linearizable."""
     history = register_history(rng, clients, count)
-    assert check(Register(), cut(history, at_ns)).verdict is Verdict.LINEARIZABLE
+    assert check(Register(), cut(history, at_ns)).result is CheckResult.LINEARIZABLE
 
 
 def test_history_round_trip(tmp_path: Path) -> None:

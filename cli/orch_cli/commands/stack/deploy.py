@@ -232,7 +232,7 @@ def _summarised(
     changes = (change for change in deployment.changes if change.kind == OBJECT_KIND_SERVICE)
     changed = {change.name for change in changes if change.change != CHANGE_KIND_NONE}
     converged = orch.ServiceConvergence.CONVERGED
-    news = [each for each in progress.services if each.name in changed or each.verdict is not converged]
+    news = [each for each in progress.services if each.name in changed or each.status is not converged]
     return [each for each in news if each.restarts or each.state != converged.value], news
 
 
@@ -273,7 +273,7 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
     stack = deployment.name
     what = f"the stack {stack} has not converged"
     advice = f"`orch status {stack}` shows what is wrong, and `orch stack ps {stack} --no-trunc` every task"
-    is_only_held_up = {service.verdict for service in progress.unconverged} == {orch.ServiceConvergence.BLOCKED}
+    is_only_held_up = {service.status for service in progress.unconverged} == {orch.ServiceConvergence.BLOCKED}
     if is_only_held_up and any(service.is_stopped for service in progress.services):
         advice = f"the deploy continues after `orch stack start {stack}`"
     elif progress.outcome is orch.Outcome.TIMED_OUT:

@@ -69,7 +69,7 @@ class Job:
         return self.progress.updates()
 
     async def end(self, request: buildkit.ReturnRequest) -> None:
-        """Takes the client's verdict."""
+        """Takes the client's result."""
         await self._wait_until_open()
         if request.HasField("error"):
             self._error = request.error.message or "buildx has reported an error"

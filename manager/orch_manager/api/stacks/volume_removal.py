@@ -44,7 +44,7 @@ class _Rules:
         self._users = _other_users(reader, stack.id)
 
     def judge(self, volume: str, copies: dict[str, LocalVolume]) -> Iterator[StackVolume]:
-        """Yields the verdict for each of a volume's copies, which are given by node ID, if it concerns the stack."""
+        """Yields the decision for each of a volume's copies, which are given by node ID, if it concerns the stack."""
         original = restored_name(volume)
         is_on_record = bool(self._declared.certain(original)) or self._name in self._recorded_stacks(original)
         # A node may lie, so a label condemns only the copy that has it.

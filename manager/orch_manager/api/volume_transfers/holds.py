@@ -220,7 +220,7 @@ class Holds:
                 for volume in plan.volumes:
                     if stored := transaction.get(BackupRecord, repository_of(volume)):
                         transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
-            _withdraw_verdicts(transaction, plan)
+            _clear_unschedulable(transaction, plan)
 
         await self._write(plan, write)
 
@@ -229,7 +229,7 @@ class Holds:
             await self._store.update(write, reason="transfer volume")
 
 
-def _withdraw_verdicts(transaction: Transaction, plan: Plan) -> None:
+def _clear_unschedulable(transaction: Transaction, plan: Plan) -> None:
     """Clears `unschedulable` of the users. The scheduler sets it again for those that the switch has not helped."""
     for task in unplaced_users(transaction, plan.volumes):
         if not transaction.has_room():

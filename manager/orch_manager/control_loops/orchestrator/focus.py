@@ -11,7 +11,7 @@ for it. It keeps its `_Group` until one of its tasks or its node changes. The sa
 - the first few queued slots, which provide an update's next batch and the timers;
 - one slot that is done, which shows that the service still serves.
 
-Of the slots at rest, a job's sample has only one that has failed, which the verdict needs.
+Of the slots at rest, a job's sample has only one that has failed, which the rollout status needs.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from orch_model.services.rebalance_moves import is_moving
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, is_waiting
-from orch_model.services.verdict import has_lasted
+from orch_model.services.rollout_status import has_lasted
 from orch_proto.objects_pb2 import Service, Task
 
 #: The queued slots that the context has while no update is replacing them.
@@ -99,7 +99,7 @@ class Focus:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: A job's slots that are at rest, but have failed permanently or more than once. The verdict needs one.
+        #: A job's slots that are at rest, but have failed permanently or more than once. The rollout status needs one.
         self._troubled: set[Slot] = set()
 
     @property
@@ -267,7 +267,7 @@ def _group_of_task(task: Task, history: Sequence[Task], context: ServiceContext,
         return _Group.CHANGED
     if has_lasted(task, service, context.now_ms):
         return _Group.DONE
-    return _Group.CHANGED if task.restart_count else _Group.QUEUED  # the verdict must see each crash
+    return _Group.CHANGED if task.restart_count else _Group.QUEUED  # the evaluation must see each crash
 
 
 def _group_while_held(task: Task, context: ServiceContext) -> _Group:

@@ -7,7 +7,7 @@ from orch_manager.state import task_states
 from orch_model.services.modes import Slot, is_scheduled, slot_of
 from orch_model.services.releases import PAUSED
 from orch_model.services.revisions import belongs_to, is_waiting
-from orch_model.services.verdict import is_periodic
+from orch_model.services.rollout_status import is_periodic
 from orch_proto.objects_pb2 import Task
 
 

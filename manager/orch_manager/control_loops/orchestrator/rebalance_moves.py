@@ -16,7 +16,7 @@ from orch_model.services.modes import progress_deadline_ms
 from orch_model.services.rebalance_moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
-from orch_model.services.verdict import has_lasted, monitor_period_ms
+from orch_model.services.rollout_status import has_lasted, monitor_period_ms
 from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
 
 

@@ -23,7 +23,7 @@ from orch_manager.control_loops.orchestrator.decisions import Decisions, Service
 from orch_manager.control_loops.orchestrator.turn import Turn
 from orch_manager.releases.completed_work import counts_as_server_ms, has_just_completed, may_complete
 from orch_manager.releases.revision_choice import serving_service
-from orch_manager.releases.service_outcomes import needs_verdict, record_verdict
+from orch_manager.releases.service_outcomes import needs_evaluation, record_rollout_status
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
@@ -55,7 +55,7 @@ def reconcile(turn: Turn) -> None:
     else:
         _RECONCILERS[workload_of(service)](turn)
         _record_completion(turn)
-    if not needs_verdict(turn.transaction, turn.service):
+    if not needs_evaluation(turn.transaction, turn.service):
         return
     if turn.transaction.can_stage(Service, service.id):
         _judge(turn)
@@ -71,7 +71,7 @@ def _judge(turn: Turn) -> None:
         turn.is_unfinished = True
         return
     turn.wake_at(
-        record_verdict(turn.transaction, context.service, context.tasks, context.resting_done, context.silence_s)
+        record_rollout_status(turn.transaction, context.service, context.tasks, context.resting_done, context.silence_s)
     )
 
 

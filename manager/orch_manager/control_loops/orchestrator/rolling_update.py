@@ -50,8 +50,8 @@ from orch_model.services.releases import (
     request_failure,
 )
 from orch_model.services.revisions import belongs_to, has_fallback
+from orch_model.services.rollout_status import is_judged_by_requests
 from orch_model.services.vacancies import is_unplaced
-from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import CanaryStage, FailureAction, UpdateConfig, UpdateOrder, UpdateState

@@ -22,8 +22,8 @@ from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.releases import has_new_revision
 from orch_model.services.revisions import belongs_to
+from orch_model.services.rollout_status import is_periodic
 from orch_model.services.vacancies import is_unplaced
-from orch_model.services.verdict import is_periodic
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, UpdateConfig
 

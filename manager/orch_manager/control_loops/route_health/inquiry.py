@@ -72,7 +72,7 @@ class Inquiry:
         """Takes the answers, if all are in.
 
         Args:
-            route: the verdict.
+            route: the route's stored failure.
             cut_off: the IDs of the nodes whose proxies connect to no task.
             last_bad_s: the monotonic time of the last errors.
             now_s: the monotonic time.

@@ -1,4 +1,4 @@
-"""Stores the verdicts of `rule` in `Service.failing_routes`. It sleeps while no route has errors."""
+"""Stores the failures that `rule` finds in `Service.failing_routes`. It sleeps while no route has errors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class RouteJudge:
         self._examine = examine
         self._clock = clock
         self._period_ms = period_ms
-        #: By service ID. A service stays until its stored verdicts are gone too.
+        #: By service ID. A service stays until its stored failures are gone too.
         self._incidents: dict[str, dict[HostAndPath, Incident]] = {}
         results.watched = self._incidents.keys()
         #: The services whose incidents must be compared with the store, and all services with a task that has started.
@@ -50,13 +50,13 @@ class RouteJudge:
         self._period_ends_s = -math.inf
 
     def reset(self, reader: StoreReader) -> None:
-        """Takes over the stored verdicts. The incidents stay, because a step may only have been undone."""
+        """Takes over the stored failures. The incidents stay, because a step may only have been undone."""
         now_s = self._clock.monotonic_s()
         for service in reader.all(Service):
-            for verdict in service.failing_routes:
-                route = Route(host=verdict.host, path=verdict.path, port=verdict.port, protocol=verdict.protocol)
-                inquiry = Inquiry(Conclusion(verdict.finding, verdict.finding_node_id), now_s)
-                incident = Incident(route, verdict.since_unix_ms, now_s, verdict, inquiry)
+            for failure in service.failing_routes:
+                route = Route(host=failure.host, path=failure.path, port=failure.port, protocol=failure.protocol)
+                inquiry = Inquiry(Conclusion(failure.finding, failure.finding_node_id), now_s)
+                incident = Incident(route, failure.since_unix_ms, now_s, failure, inquiry)
                 self._incidents.setdefault(service.id, {}).setdefault((route.host, route.path), incident)
         self._dirty = set(self._incidents)
 
@@ -75,7 +75,7 @@ class RouteJudge:
         return bool(self._dirty or self._started) or self._is_due()
 
     def step(self, transaction: Transaction) -> int | None:
-        """Judges the requests once per period, and stores the verdicts that have changed."""
+        """Judges the requests once per period, and stores the failures that have changed."""
         now_s = self._clock.monotonic_s()
         if self._is_due():
             self._period_ends_s = now_s + max(self._period_ms(), defaults.HEARTBEAT_PERIOD_MS) / 1000
@@ -89,7 +89,7 @@ class RouteJudge:
             if not transaction.has_room():
                 break
             if service := transaction.get(Service, service_id):
-                attempt(service, self._store_verdicts, transaction, service)
+                attempt(service, self._store_failures, transaction, service)
             if service is None or not self._incidents.get(service_id):
                 self._incidents.pop(service_id, None)
             self._dirty.discard(service_id)
@@ -118,9 +118,9 @@ class RouteJudge:
         now_s = self._clock.monotonic_s()
         for incident in self._incidents.get(service.id, {}).values():
             incident.collect_findings(now_s)
-            if incident.verdict is not None and incident.inquiry.is_due(now_s):
+            if incident.failure is not None and incident.inquiry.is_due(now_s):
                 serving = filter(task_states.is_serving, reader.find(Task, service_id=service.id))
-                for probe in incident.inquiry.begin(service, incident.verdict, serving):
+                for probe in incident.inquiry.begin(service, incident.failure, serving):
                     self._examine(probe)
 
     def _note_repairs(self, reader: StoreReader) -> None:
@@ -140,15 +140,15 @@ class RouteJudge:
                     if all(task_states.node_is_up(reader.get(Node, each)) for each in incident.reporting_node_ids):
                         incident.note_repair()
 
-    def _store_verdicts(self, transaction: Transaction, service: Service) -> None:
+    def _store_failures(self, transaction: Transaction, service: Service) -> None:
         incidents = self._incidents.get(service.id, {})
         if incidents:
             self._drop_obsolete(transaction, service, incidents)
-        verdicts = [each.verdict for _, each in sorted(incidents.items()) if each.verdict is not None]
-        if verdicts != list(service.failing_routes):
+        failures = [each.failure for _, each in sorted(incidents.items()) if each.failure is not None]
+        if failures != list(service.failing_routes):
             edited = copy_of(service)
             del edited.failing_routes[:]
-            edited.failing_routes.extend(verdicts)
+            edited.failing_routes.extend(failures)
             transaction.stage(edited)
 
     def _drop_obsolete(self, reader: StoreReader, service: Service, incidents: dict[HostAndPath, Incident]) -> None:

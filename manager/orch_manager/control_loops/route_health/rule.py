@@ -1,4 +1,4 @@
-"""Decides when the errors of a route become a verdict, and when that ends. No I/O.
+"""Decides when errors mark a route as failing, and when the route has recovered. No I/O.
 
 "Failing requests" in docs/reference/routes.md has the rules.
 """
@@ -32,13 +32,13 @@ _PERCENT_STEP, _MARKED_CHANGE = 5, 20
 
 @dataclass(slots=True)
 class Incident:
-    """The errors of one route, from the first until it has recovered. Most incidents end without a verdict."""
+    """The errors of one route, from the first until it has recovered. Most never mark the route as failing."""
 
     route: Route
     since_unix_ms: int
     #: The monotonic time of the last period with too many errors.
     last_bad_s: float
-    verdict: FailingRoute | None = None
+    failure: FailingRoute | None = None
     inquiry: Inquiry = field(default_factory=Inquiry)
     _alarm: Alarm = field(default_factory=Alarm)
     _decided_s: float = -math.inf
@@ -56,7 +56,7 @@ class Incident:
         self._periods_since_repair += 1
         if results.errors or results.successes:
             self._keep(results)
-        if not is_bad(results, is_raised=self.verdict is not None):
+        if not is_bad(results, is_raised=self.failure is not None):
             self._calm_periods += 1
             self._successes += results.successes
             return
@@ -70,17 +70,17 @@ class Incident:
         is_due = self._alarm.is_raised and now_s - self._decided_s >= _DURATION_S
         is_proven = self._evidence.errors >= defaults.ROUTE_FAILING_ERRORS and is_bad(self._evidence)
         if is_due and is_proven and self._is_news():
-            self.verdict = self._new_verdict()
+            self.failure = self._new_failure()
             self._decided_s = now_s
 
     def collect_findings(self, now_s: float) -> None:
-        """Adds what the examinations have shown to the verdict."""
+        """Adds what the examinations have shown to the route's failure."""
         # After an election, the stored finding stands until there are errors to compare the answers with.
-        if self.verdict is None or not self._evidence.errors:
+        if self.failure is None or not self._evidence.errors:
             return
-        self.inquiry.collect(self.verdict, _cut_off_nodes(self._evidence), self.last_bad_s, now_s)
-        self.verdict = copy(self.verdict)  # it may be part of a stored service
-        self.verdict.finding, self.verdict.finding_node_id = self.inquiry.conclusion
+        self.inquiry.collect(self.failure, _cut_off_nodes(self._evidence), self.last_bad_s, now_s)
+        self.failure = copy(self.failure)  # it may be part of a stored service
+        self.failure.finding, self.failure.finding_node_id = self.inquiry.conclusion
 
     @property
     def reporting_node_ids(self) -> set[str]:
@@ -88,8 +88,8 @@ class Incident:
         return {node_id for node_id, errors in self._evidence.errors_by_node.items() if errors}
 
     def note_repair(self) -> None:
-        """Lets a verdict end without successes, because something has happened that may have removed its cause."""
-        if self.verdict is not None and not self._outlasts_tasks():
+        """Lets a failure end without successes, because something has happened that may have removed its cause."""
+        if self.failure is not None and not self._outlasts_tasks():
             self._periods_since_repair = 0
 
     def is_over(self, now_s: float) -> bool:
@@ -98,7 +98,7 @@ class Incident:
             return True  # stray errors among many successes
         if self._calm_periods < _CALM_PERIODS:
             return False
-        percent = self.verdict.error_percent if self.verdict else self._evidence.error_percent
+        percent = self.failure.error_percent if self.failure else self._evidence.error_percent
         has_recovered = not percent or self._successes * percent / 100 >= _MISSING_ERRORS
         is_repaired = self._periods_since_repair <= self._calm_periods + _LATE_PERIODS
         return has_recovered or is_repaired or now_s - self.last_bad_s >= defaults.ROUTE_SILENCE_MS / 1000
@@ -107,8 +107,8 @@ class Incident:
         """Returns whether the tasks that serve now are not to blame, so that no requests need to show it."""
         if not serving_versions:
             return False
-        if self.verdict is not None and not self._evidence.errors:  # it is from an earlier leader
-            cause, versions = self.verdict.cause, set(self.verdict.spec_versions)
+        if self.failure is not None and not self._evidence.errors:  # it is from an earlier leader
+            cause, versions = self.failure.cause, set(self.failure.spec_versions)
         else:
             cause, versions = _main_cause(self._evidence), self._evidence.failing_versions
         if cause == FailingRoute.CAUSE_NO_TASK:
@@ -125,15 +125,15 @@ class Incident:
             del periods[0]
 
     def _is_news(self) -> bool:
-        verdict, evidence = self.verdict, self._evidence
-        if verdict is None or abs(evidence.error_percent - verdict.error_percent) >= _MARKED_CHANGE:
+        failure, evidence = self.failure, self._evidence
+        if failure is None or abs(evidence.error_percent - failure.error_percent) >= _MARKED_CHANGE:
             return True
-        has_other_cause = evidence.errors_by_cause[verdict.cause] < evidence.errors / 4
-        has_spread = bool(verdict.node_id) and evidence.errors_by_node[verdict.node_id] < evidence.errors * 0.75
-        has_become_critical = verdict.error_percent < defaults.ROUTE_CRITICAL_PERCENT <= evidence.error_percent
+        has_other_cause = evidence.errors_by_cause[failure.cause] < evidence.errors / 4
+        has_spread = bool(failure.node_id) and evidence.errors_by_node[failure.node_id] < evidence.errors * 0.75
+        has_become_critical = failure.error_percent < defaults.ROUTE_CRITICAL_PERCENT <= evidence.error_percent
         return has_other_cause or has_spread or has_become_critical
 
-    def _new_verdict(self) -> FailingRoute:
+    def _new_failure(self) -> FailingRoute:
         evidence = self._evidence
         return FailingRoute(
             host=self.route.host,

@@ -193,8 +193,8 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
 
     compared = f"{counts[500]} (100.0%)"
     wait_for(lambda: compared in lab.playground.orch("service", "ps", "canary_web").stderr, "the canary's errors")
-    verdict = "has a canary that fails requests"
-    wait_for(lambda: verdict in lab.playground.orch("status", "canary", ok=False).stdout, "the stored verdict")
+    problem = "has a canary that fails requests"
+    wait_for(lambda: problem in lab.playground.orch("status", "canary", ok=False).stdout, "the stored failure")
     for kind, name in (("service", "canary_web"), ("stack", "canary")):
         assert f"orch {kind} promote --force {name}" in lab.playground.orch(kind, "promote", name, ok=False).stderr
 

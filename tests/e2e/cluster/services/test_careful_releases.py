@@ -190,7 +190,9 @@ def test_a_rollback_after_a_migration(shop: Playground) -> None:
     """The old version returns, although its migration would refuse the newer schema."""
     with losing_no_request(shop, then_serves=FIRST):
         deploy(shop, release(tag="2"))
-        wait_for(lambda: shop.services()["shop_web"].outcome == RELEASE_OUTCOME_SUCCEEDED, "the verdict", LIMIT_S)
+        wait_for(
+            lambda: shop.services()["shop_web"].outcome == RELEASE_OUTCOME_SUCCEEDED, "a successful rollout", LIMIT_S
+        )
         assert serves_only(shop, "2:8000")
         shop.orch("stack", "rollback", "shop", limit_s=LIMIT_S)
     assert query(shop, "TABLE alembic_version") == "schema2"

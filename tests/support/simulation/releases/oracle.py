@@ -240,7 +240,7 @@ def goes_as_far_as_asked(story: Story) -> Iterator[str]:
             yield "a paused update went on"
 
 
-def verdicts_agree(story: Story) -> Iterator[str]:
+def statuses_agree(story: Story) -> Iterator[str]:
     """Exit status, history and status agree with each other, and with what the programs did."""
     result, now = story.last.result, story.now
     outcome = now.history.get(result.version)
@@ -355,7 +355,7 @@ INVARIANTS = (
     keeps_serving,
     success_means_done,
     goes_as_far_as_asked,
-    verdicts_agree,
+    statuses_agree,
     all_is_well_is_true,
     advice_helps,
 )

@@ -209,7 +209,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("crashes late"),
         Wait(660),
     ),
-    "deploy-returns-before-the-verdict": (Shape(long_monitor=False), Deploy(), Deploy("crashes late")),
+    "deploy-returns-before-the-rollout-fails": (Shape(long_monitor=False), Deploy(), Deploy("crashes late")),
     "rename-is-not-monitored": (
         Shape(long_monitor=False, failure_action="rollback"),
         Deploy(),

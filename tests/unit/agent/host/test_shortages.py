@@ -21,7 +21,7 @@ pytestmark = pytest.mark.guarantee("the status is true")
 
 
 def test_a_shortage_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
-    """Neither a peak, a figure that hovers, a slow measurement nor a restart changes the verdict."""
+    """Neither a peak, a figure that hovers, a slow measurement nor a restart changes the status."""
 
     async def daemon(*phases: tuple[int, int]) -> list[list[int]]:
         async def read() -> list[Capacity]:

@@ -13,7 +13,7 @@ from orch_cli.output.transfers import TransferDisplay
 from orch_proto.node_pb2 import ImageTransfer
 
 WEB = ServiceProgress(
-    name="shop_web", desired=1, running=0, restarts=0, verdict=ServiceConvergence.WORKING, reason="preparing"
+    name="shop_web", desired=1, running=0, restarts=0, status=ServiceConvergence.WORKING, reason="preparing"
 )
 
 

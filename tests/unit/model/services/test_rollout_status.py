@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orch_model.services.verdict import Evidence, Verdict, has_lasted, judge
+from orch_model.services.rollout_status import Evidence, RolloutStatus, has_lasted, judge
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -28,7 +28,7 @@ def running(for_ms: int, spec_version: int = 2, **fields: Any) -> Task:
     return task
 
 
-def verdict(service: Service, *tasks: Task) -> Verdict:
+def rollout_status(service: Service, *tasks: Task) -> RolloutStatus:
     return judge(Evidence(service, tasks, lambda _node_id: False, NOW))
 
 
@@ -42,7 +42,7 @@ def verdict(service: Service, *tasks: Task) -> Verdict:
 )
 def test_canaries_are_ready_once_all_have_started_and_lasted(stage: Any, for_ms: int, outcome: Any) -> None:
     """Otherwise `orch deploy` would offer to promote a canary that is about to crash."""
-    assert verdict(updating(canary=stage), running(for_ms, slot=1)).outcome == outcome
+    assert rollout_status(updating(canary=stage), running(for_ms, slot=1)).outcome == outcome
 
 
 def test_a_passed_health_check_shortens_the_monitoring_period_only_for_a_canary() -> None:
@@ -55,7 +55,7 @@ def test_a_passed_health_check_shortens_the_monitoring_period_only_for_a_canary(
 
 def test_a_release_is_evaluated_again_when_its_newest_task_has_lasted() -> None:
     """No task changes at that moment, so nothing else would end the deploy."""
-    assert verdict(updating(), running(1000, slot=1), running(0, slot=2)).review_at_ms == NOW + MONITOR_MS
+    assert rollout_status(updating(), running(1000, slot=1), running(0, slot=2)).review_at_ms == NOW + MONITOR_MS
 
 
 def test_a_node_that_a_global_update_has_skipped_counts_only_for_itself() -> None:
@@ -64,5 +64,7 @@ def test_a_node_that_a_global_update_has_skipped_counts_only_for_itself() -> Non
     getattr(service.spec.mode, "global").SetInParent()
     service.global_nodes = 2
     skipped = running(MONITOR_MS, spec_version=1, node_id="paused")
-    assert verdict(service, skipped, running(0, node_id="a")).outcome == objects.RELEASE_OUTCOME_IN_PROGRESS
-    assert verdict(service, skipped, running(MONITOR_MS, node_id="a")).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+    assert rollout_status(service, skipped, running(0, node_id="a")).outcome == objects.RELEASE_OUTCOME_IN_PROGRESS
+    assert (
+        rollout_status(service, skipped, running(MONITOR_MS, node_id="a")).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+    )

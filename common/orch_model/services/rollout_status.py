@@ -38,7 +38,7 @@ from orch_proto.objects_pb2 import Cause, ReleaseOutcome, Service, Task
 #: The restart conditions under which a task that exits with code 0 is done.
 MAY_COMPLETE: Final = (types.RESTART_CONDITION_NONE, types.RESTART_CONDITION_ON_FAILURE)
 _FAILURES: Final = (objects.CAUSE_CRASH_LOOP, objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)
-#: A verdict names the first of these that applies to a slot. A slot that only needs time hides the last two.
+#: A rollout status names the first of these that applies to a slot. A slot that only needs time hides the last two.
 _RANKS: Final = (
     *_FAILURES,
     objects.CAUSE_RESTARTING,
@@ -63,14 +63,14 @@ class Evidence:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RolloutStatus:
     """How a change has fared so far."""
 
     outcome: ReleaseOutcome.ValueType
     cause: Cause.ValueType = objects.CAUSE_NONE
     #: The task that shows the cause, if it is still known.
     task_id: str = ""
-    #: When the verdict may change although no task does.
+    #: When the status may change although no task does.
     review_at_ms: int | None = None
 
 
@@ -87,7 +87,7 @@ class _Unproven:
 
 
 def start_trial(service: Service, now_ms: int) -> None:
-    """Discards a service's verdict, so that it is judged again. Earlier crashes do not count."""
+    """Resets a service's rollout status, so that the service is judged again. Earlier crashes do not count."""
     service.ClearField("outcome")
     trial = objects.Trial(since_unix_ms=now_ms)
     if service.trial.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
@@ -114,26 +114,26 @@ def is_judged_by_requests(service: Service) -> bool:
     return has_new_revision(service) and routes_to_tasks(service.spec) and not is_forced
 
 
-def judge(evidence: Evidence) -> Verdict:
-    """Returns the verdict on a service. A failure stands until the service works, or a new trial starts."""
+def judge(evidence: Evidence) -> RolloutStatus:
+    """Returns a service's rollout status. A failure stands until the service works, or a new trial starts."""
     service = evidence.service
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
     # The runs of a schedule have outcomes of their own.
     if service.is_skipped or (is_scheduled(service) and not has_waiting_revision):
-        return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
+        return RolloutStatus(objects.RELEASE_OUTCOME_SUCCEEDED)
     if service.update_status.state in PAUSED:
-        return Verdict(
+        return RolloutStatus(
             objects.RELEASE_OUTCOME_PAUSED, service.trial.cause if fails_requests(service) else objects.CAUSE_NONE
         )
     if fails_requests(service):  # healthy tasks do not disprove that
-        return Verdict(objects.RELEASE_OUTCOME_FAILED, service.trial.cause)
+        return RolloutStatus(objects.RELEASE_OUTCOME_FAILED, service.trial.cause)
     if is_waiting(service) or desired is None:
-        return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+        return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS)
     return _judge_slots(evidence, desired)
 
 
-def _judge_slots(evidence: Evidence, desired: int) -> Verdict:
+def _judge_slots(evidence: Evidence, desired: int) -> RolloutStatus:
     service = evidence.service
     proven, unproven = _job_slots(evidence) if is_job(service) else _service_slots(evidence)
     proven += evidence.proven_slots
@@ -143,17 +143,17 @@ def _judge_slots(evidence: Evidence, desired: int) -> Verdict:
         unproven = [slot for slot in unproven if slot.cause not in _FAILURES]
     if has_canary(service):
         if awaits_promotion(service) and not unproven:
-            return Verdict(objects.RELEASE_OUTCOME_CANARY)
+            return RolloutStatus(objects.RELEASE_OUTCOME_CANARY)
     elif proven >= desired:
         is_compared_with_giver = service.trial.giver_id and not failed
         if is_judged_by_requests(service) or is_compared_with_giver:  # its answers can still fail it
-            return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+            return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
-        return Verdict(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)
-    return _unproven_verdict(service, unproven)
+        return RolloutStatus(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)
+    return _unproven_status(service, unproven)
 
 
-def _unproven_verdict(service: Service, slots: Sequence[_Unproven]) -> Verdict:
+def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutStatus:
     if service.update_status.state in ROLLING and not has_canary(service):
         # The update deals with these slots, and may still have work to do in others.
         slots = [slot for slot in slots if slot.cause not in (objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)]
@@ -162,15 +162,15 @@ def _unproven_verdict(service: Service, slots: Sequence[_Unproven]) -> Verdict:
     all_last_at_ms = max((slot.lasts_at_ms for slot in slots), default=0)
     review_at_ms = min(filter(None, (all_last_at_ms, *(slot.due_at_ms for slot in slots))), default=None)
     if worst.cause in _FAILURES:
-        return Verdict(objects.RELEASE_OUTCOME_FAILED, worst.cause, worst.task_id, review_at_ms)
+        return RolloutStatus(objects.RELEASE_OUTCOME_FAILED, worst.cause, worst.task_id, review_at_ms)
     if service.outcome == objects.RELEASE_OUTCOME_FAILED:
-        return Verdict(service.outcome, service.trial.cause, service.trial.task_id, review_at_ms)
+        return RolloutStatus(service.outcome, service.trial.cause, service.trial.task_id, review_at_ms)
     has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
     was_good = has_worked or service.outcome == objects.RELEASE_OUTCOME_CANARY
     if was_good and worst.cause != objects.CAUSE_RESTARTING:
         # Waking, autoscaling and drains start tasks too, but cast no doubt on the version.
-        return Verdict(service.outcome, review_at_ms=review_at_ms)
-    return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
+        return RolloutStatus(service.outcome, review_at_ms=review_at_ms)
+    return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
 
 
 def _tolerates(service: Service, failed: int, desired: int) -> bool:

@@ -1,4 +1,4 @@
-"""Combines the counts of a service's tasks with the leader's verdict, and puts that into words. No I/O."""
+"""Combines the counts of a service's tasks with the leader's rollout status, and puts that into words. No I/O."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost
-from orch_model.services.task_counts import is_stopping
-from orch_model.services.vacancies import is_current
-from orch_model.services.verdict import (
+from orch_model.services.rollout_status import (
     MAY_COMPLETE,
     Evidence,
-    Verdict,
+    RolloutStatus,
     judge,
     last_exit,
     may_be_one_shot,
     monitor_period_ms,
     start_trial,
 )
+from orch_model.services.task_counts import is_stopping
+from orch_model.services.vacancies import is_current
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -62,8 +62,8 @@ class _LeaderClock:
         self.offset_ms = max(self.offset_ms, offset_ms)
 
 
-class VerdictReader:
-    """Follows the verdicts on services during one wait, and remembers their crashes for the report.
+class RolloutStatusReader:
+    """Follows the rollout status of services during one wait, and remembers their crashes for the report.
 
     Args:
         since_unix_ms: when the change began. Crashes before that are not reported.
@@ -105,24 +105,24 @@ class VerdictReader:
                 continue
             evidence = Evidence(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
             progress = self._with_crashes(found[service.spec.annotations.name], evidence)
-            if progress.verdict in _COUNTED and service.update_status.state not in ROLLBACK_STATES:
-                progress = _with_verdict(progress, self._verdict(evidence), evidence)
+            if progress.status in _COUNTED and service.update_status.state not in ROLLBACK_STATES:
+                progress = _with_rollout_status(progress, self._rollout_status(evidence), evidence)
                 progress = replace(progress, unfinished=self._is_unfinished(evidence))
             found[progress.name] = progress
         return apply_pods(services, found)
 
-    def _verdict(self, evidence: Evidence) -> Verdict:
+    def _rollout_status(self, evidence: Evidence) -> RolloutStatus:
         service = evidence.service
         if service.outcome not in _WORKED and not is_standalone(service):  # a container has no trial
-            return Verdict(service.outcome, service.trial.cause, service.trial.task_id)
+            return RolloutStatus(service.outcome, service.trial.cause, service.trial.task_id)
         # The trial is over, but a drain or a later wait asks whether the service works now. The same rules answer that.
         service = copy.deepcopy(service)
         if service.trial.since_unix_ms < self._since_unix_ms:
             start_trial(service, self._since_unix_ms)
         service.ClearField("outcome")
-        verdict = judge(replace(evidence, service=service))
+        status = judge(replace(evidence, service=service))
         # Only a trial has a progress deadline. A drain may take longer than that to stop the old task.
-        return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS) if verdict.cause == objects.CAUSE_OVERDUE else verdict
+        return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS) if status.cause == objects.CAUSE_OVERDUE else status
 
     def _with_crashes(self, progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
         """Records new crashes, which the task history may forget before the wait ends."""
@@ -151,46 +151,46 @@ def _changed_ms(task: Task) -> int:
     return max(task.meta.updated_at_unix_ms, task.running_since_unix_ms)
 
 
-def _with_verdict(progress: ServiceProgress, verdict: Verdict, evidence: Evidence) -> ServiceProgress:
-    if verdict.outcome == objects.RELEASE_OUTCOME_FAILED:
-        return _as_failure(progress, verdict, evidence)
-    if verdict.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
+def _with_rollout_status(progress: ServiceProgress, status: RolloutStatus, evidence: Evidence) -> ServiceProgress:
+    if status.outcome == objects.RELEASE_OUTCOME_FAILED:
+        return _as_failure(progress, status, evidence)
+    if status.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
         return _as_undecided(progress, evidence)
     # The missing tasks have finished their work, or the stack file tolerates their failure.
-    is_complete = verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and progress.achieved < progress.desired
+    is_complete = status.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and progress.achieved < progress.desired
     if is_complete and not any(is_stopping(task) and not evidence.is_down(task.node_id) for task in evidence.tasks):
-        return replace(progress, verdict=ServiceConvergence.CONVERGED, reason="", failing_task="")
+        return replace(progress, status=ServiceConvergence.CONVERGED, reason="", failing_task="")
     return progress
 
 
 def _as_undecided(progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
-    if progress.verdict is ServiceConvergence.UNPLACED:
+    if progress.status is ServiceConvergence.UNPLACED:
         return progress
     reason = progress.reason
     has_all_tasks = progress.achieved == progress.desired and not reason
-    is_all_up = has_all_tasks or progress.verdict is ServiceConvergence.CONVERGED
+    is_all_up = has_all_tasks or progress.status is ServiceConvergence.CONVERGED
     if is_all_up and progress.running and not is_job(evidence.service):
         goal = "finish or stay up" if _is_one_shot(evidence) else "stay up"
         reason = f"checking that new tasks {goal} for {monitor_period_ms(evidence.service) / 1000:g} s"
-    return replace(progress, verdict=ServiceConvergence.WORKING, reason=reason)
+    return replace(progress, status=ServiceConvergence.WORKING, reason=reason)
 
 
-def _as_failure(progress: ServiceProgress, verdict: Verdict, evidence: Evidence) -> ServiceProgress:
-    failed = replace(progress, verdict=ServiceConvergence.FAILED)
-    if verdict.cause == objects.CAUSE_FAILING_REQUESTS:
+def _as_failure(progress: ServiceProgress, status: RolloutStatus, evidence: Evidence) -> ServiceProgress:
+    failed = replace(progress, status=ServiceConvergence.FAILED)
+    if status.cause == objects.CAUSE_FAILING_REQUESTS:
         return replace(failed, reason=request_failure(evidence.service))
-    if verdict.cause == objects.CAUSE_CRASH_LOOP:
-        # A long crash loop pushes the verdict's task out of the history.
-        named = [task for task in evidence.tasks if task.id == verdict.task_id]
+    if status.cause == objects.CAUSE_CRASH_LOOP:
+        # A long crash loop pushes the task that the status names out of the history.
+        named = [task for task in evidence.tasks if task.id == status.task_id]
         crashed = last_exit(named or (task for task in evidence.tasks if is_current(task, evidence.service)))
         if crashed is None:
             return replace(failed, reason="its tasks keep crashing")
         return replace(failed, reason=_crash_reason(crashed), failing_task=crashed.id)
-    if progress.verdict is ServiceConvergence.CONVERGED:
-        # If it has tasks, it has recovered, and the verdict is about to follow.
-        has_no_node = verdict.cause == objects.CAUSE_UNPLACED and not progress.desired
+    if progress.status is ServiceConvergence.CONVERGED:
+        # If it has tasks, it has recovered, and the rollout status is about to follow.
+        has_no_node = status.cause == objects.CAUSE_UNPLACED and not progress.desired
         return failed if has_no_node else _as_undecided(progress, evidence)
-    if verdict.cause == objects.CAUSE_OVERDUE and progress.verdict is ServiceConvergence.WORKING:
+    if status.cause == objects.CAUSE_OVERDUE and progress.status is ServiceConvergence.WORKING:
         return replace(failed, reason=f"the progress deadline has passed ({progress.reason or 'tasks are missing'})")
     return progress  # the other slots get their turn, and the counts say when that is over
 
