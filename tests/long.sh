@@ -8,7 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tests/scripts/groups.sh
 
-usual_parts=(unit simulation fuzz node gateway web journeys cluster releases routes volumes outages load etcd versions faults)
+usual_parts=(unit simulation fuzz node gateway web docs cluster releases routes volumes outages load etcd versions faults)
 all_parts=("${usual_parts[@]}" soak guest)
 
 cluster=tests/e2e/cluster
@@ -33,9 +33,9 @@ run_part() {
     node) root_group node "${node[@]}" --tier long --dist worksteal ;;
     gateway) root_group gateway tests/e2e/docker --tier long --dist loadfile ;;
     web) root_group web tests/e2e/web --tier long ;;
-    journeys)
+    docs)
       fetch_image_packages debian
-      root_group journeys tests/e2e/docs --tier long --dist worksteal ;;
+      root_group docs tests/e2e/docs --tier long --dist worksteal ;;
     cluster)
       if command -v micromamba >/dev/null; then fetch_image_packages; fi
       root_group cluster tests/e2e/cluster "${in_other_parts[@]/#/--ignore=}" --tier long ;;

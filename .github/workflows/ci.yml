@@ -79,7 +79,7 @@ jobs:
       matrix:
         # Every part of tests/long.sh except guest, which builds its kernel from Debian's sources.
         part:
-          [unit, simulation, fuzz, node, gateway, web, journeys, cluster, releases, routes, volumes, outages, load, etcd,
+          [unit, simulation, fuzz, node, gateway, web, docs, cluster, releases, routes, volumes, outages, load, etcd,
            versions, faults, soak]
     steps:
       - uses: actions/checkout@v5

@@ -44,7 +44,7 @@ if [ ! -x "$prefix/bin/oauth2-proxy" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge oauth2-proxy=7
 fi
 
-# A real database for the journey of the guide to standbys.
+# A real database for the test of the guide to standbys.
 prefix=/var/cache/orch-tests/postgres-17
 if [ ! -x "$prefix/bin/postgres" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge postgresql=17

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# What the shell of a journey has in addition to an ordinary one.
+# What the shell of a documentation test has in addition to an ordinary one.
 set -o pipefail
 
-# Journeys run as root. `sudo -s` has nothing to do.
+# Documentation tests run as root. `sudo -s` has nothing to do.
 sudo() { [ "$1" = -s ] || "$@"; }
 export -f sudo
 
@@ -50,7 +50,7 @@ start_registry() {
       -addext subjectAltName=DNS:registry.example.com -keyout "$directory/key" -out "$directory/cert" 2>/dev/null
     echo "registry.example.com: {ca: $directory/cert}" >"$ORCH_REGISTRIES_FILE"
     printf '127.0.0.1 localhost\n172.31.250.1 registry.example.com\n' >"$directory/hosts"
-    mount --bind "$directory/hosts" /etc/hosts # only in the journey's mount namespace
+    mount --bind "$directory/hosts" /etc/hosts # only in the test's mount namespace
     # shellcheck disable=SC2016
     echo 'ann:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW' >"$directory/users"
   fi
@@ -58,14 +58,14 @@ start_registry() {
 version: 0.1
 storage: {filesystem: {rootdirectory: $directory/data}}
 http: {addr: "172.31.250.1:443", tls: {certificate: $directory/cert, key: $directory/key}}
-${1:+"auth: {htpasswd: {realm: journey, path: $directory/users}}"}
+${1:+"auth: {htpasswd: {realm: test, path: $directory/users}}"}
 END
   docker-registry serve "$directory/config.yml" >"$directory/log" 2>&1 &
   registry_pid=$!
   curl --silent --insecure --retry 8 --retry-connrefused https://registry.example.com/
 }
 
-# Runs systemd's journal for the journey. Its files stay in the journey's own /run.
+# Runs systemd's journal for the test. Its files stay in the test's own /run.
 start_journald() {
   mkdir -p /run/log/journal
   PYTHONPATH=$REPOSITORY/tests python -c 'from support.runtime.journald import *; prepare()'

@@ -1,4 +1,4 @@
-"""Prepares the namespaces of a journey's machine, and keeps them until standard input ends.
+"""Prepares the namespaces of a documentation test's machine, and keeps them until standard input ends.
 
 Usage: ``tests/isolated.sh python holder.py PLAYGROUND``
 """

@@ -92,7 +92,7 @@ class Machine:
 @contextlib.contextmanager
 def running_machine(playground: str, home: Path, busybox: Path) -> Iterator[Machine]:
     """Provides a machine with a playground that has the given options, and removes both after the block."""
-    name = f"journey-{os.getpid()}-{next(_NUMBERS)}"
+    name = f"doctest-{os.getpid()}-{next(_NUMBERS)}"
     command = [ROOT / "tests" / "isolated.sh", sys.executable, Path(__file__).with_name("holder.py"), name]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
         assert holder.stdout is not None

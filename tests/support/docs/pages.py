@@ -1,4 +1,4 @@
-"""Turns a Markdown page into the steps of a journey. tests/e2e/docs/README.md describes the notation."""
+"""Turns a Markdown page into the steps of a test. tests/e2e/docs/README.md describes the notation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DEFAULT_PLAYGROUND = "--workers 2"
 
 _SHELLS = {"", "sh", "bash", "shell"}
 _PARTS = re.compile(
-    r"^[ >]*<!--\s*journey\b:?(?P<comment>.*?)-->"
+    r"^[ >]*<!--\s*doctest\b:?(?P<comment>.*?)-->"
     r"|^(?P<indent>[ >]*)(?P<fence>```+|~~~+) *(?P<language>[\w-]*)[^\n]*\n(?P<body>.*?)^[ >]*(?P=fence) *$"
     r"|(?<=\n\n)(?P<indented> {4,}[^\s<`~*\d-][^\n]*)",
     re.MULTILINE | re.DOTALL,
@@ -64,7 +64,7 @@ def _pattern(text: str) -> str:
 
 @dataclass
 class Page:
-    """The journey through one page."""
+    """The steps of the test of one page."""
 
     path: Path
     steps: list[Step] = field(default_factory=list)
@@ -73,13 +73,13 @@ class Page:
 
 
 def all_pages() -> list[Path]:
-    """Returns the pages that are run: the documentation for users, and the journeys that exist only as tests."""
+    """Returns the pages that are run: the documentation for users, and the scenarios that exist only as tests."""
     patterns = ("README.md", "docs/guides/**/*.md", "compose-examples/*/README.md", "tests/e2e/docs/stories/*.md")
     return [path for pattern in patterns for path in sorted(ROOT.glob(pattern))]
 
 
 def page_name(path: Path) -> str:
-    """Returns the name of a page's journey."""
+    """Returns the name of a page's test."""
     return f"example-{path.parent.name}" if path.parent.parent.name == "compose-examples" else path.stem
 
 

@@ -1,4 +1,4 @@
-"""``orch cluster restore --from`` beside surviving nodes. The guide's journey covers the loss of all hosts."""
+"""``orch cluster restore --from`` beside surviving nodes. The guide's test covers the loss of all hosts."""
 
 from __future__ import annotations
 

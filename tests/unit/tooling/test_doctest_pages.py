@@ -18,10 +18,10 @@ def steps_of(text: str, directory: Path) -> list[Step]:
         ("```text\norch ps\n```\n", "page.md:1: this text block is neither run nor marked"),
         ("1. Write:\n\n   ~~~yaml\n   a: b\n   ~~~\n", "page.md:3: this yaml block"),
         ("Run:\n\n    orch ps\n", "between fences"),
-        ("<!-- journey: skip -->\n```\norch ps\n```\n", "lacks its reason"),
-        ("<!-- journey: `orch plan` exits 1 -->\n```sh\norch ps\n```\n", "no command of this block contains"),
-        ("<!-- journey: fails -->\n```sh\norch ps\n```\n", "not a valid mark"),
-        ("<!-- journey: exits 1 -->\n", "no block follows"),
+        ("<!-- doctest: skip -->\n```\norch ps\n```\n", "lacks its reason"),
+        ("<!-- doctest: `orch plan` exits 1 -->\n```sh\norch ps\n```\n", "no command of this block contains"),
+        ("<!-- doctest: fails -->\n```sh\norch ps\n```\n", "not a valid mark"),
+        ("<!-- doctest: exits 1 -->\n", "no block follows"),
         ("```sh\ncat <<EOF\n```\n", "cannot parse"),
     ],
 )
@@ -34,10 +34,10 @@ def test_unmarked_blocks_and_stale_marks_are_refused(text: str, error: str, tmp_
 def test_a_page_becomes_commands_with_outcomes(tmp_path: Path) -> None:
     """Blocks without a language run too, and marks apply to the commands that they name."""
     text = (
-        "<!-- journey\n`plan` exits 1\n`plan` replace FILE with a.yml\n`reboot` skip: needs a host\n-->\n"
+        "<!-- doctest\n`plan` exits 1\n`plan` replace FILE with a.yml\n`reboot` skip: needs a host\n-->\n"
         "```\ncat >a.yml <<EOF\n\n# kept\nEOF\n# dropped\nreboot\norch plan \\\n  FILE\n```\n"
-        "<!-- journey: output -->\n```text\n+ web\n```\n"
-        "<!-- journey\n$ eventually orch ps\nRunning\n-->\n"
+        "<!-- doctest: output -->\n```text\n+ web\n```\n"
+        "<!-- doctest\n$ eventually orch ps\nRunning\n-->\n"
     )
     assert steps_of(text, tmp_path) == [
         Step(7, "cat >a.yml <<EOF\n\n# kept\nEOF"),

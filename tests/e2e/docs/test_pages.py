@@ -40,7 +40,7 @@ def markers_of(name: str) -> list[pytest.MarkDecorator]:
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=markers_of(name)) for name in PAGES])
-def test_journey(name: str, tmp_path: Path, busybox: str) -> None:
+def test_page(name: str, tmp_path: Path, busybox: str) -> None:
     """Each command has the exit status and the output that the page shows or states."""
     page = read_page(PAGES[name])
     if not page.steps:
