@@ -55,7 +55,7 @@ def read_service_spec(
     document = service_spec_document(stored, insert_defaults=sent == with_defaults(sent))
     seen = _parse(Document(document), network_ids)
     sent.annotations.name = sent.annotations.name or stored.annotations.name
-    if _is_sharer_from_file(stored, sent, network_ids):
+    if _is_sidecar_from_file(stored, sent, network_ids):
         del sent.task.networks[:]
         sent.mode.CopyFrom(seen.mode)
         name = stored.annotations.name
@@ -87,8 +87,8 @@ def _lost_addresses(spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
             )
 
 
-def _is_sharer_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Mapping[str, str]) -> bool:
-    """Recognises ``docker stack deploy``, which drops a sharer's ``network_mode`` and adds the default network."""
+def _is_sidecar_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Mapping[str, str]) -> bool:
+    """Recognises ``docker stack deploy``, which drops a sidecar's ``network_mode`` and adds the default network."""
     stack = stored.annotations.labels.get(NAMESPACE_LABEL, "")
     default = (network_ids.get(f"{stack}_default"), [stored.annotations.name.removeprefix(f"{stack}_")])
     networks = [(item.target, list(item.aliases)) for item in sent.task.networks]

@@ -1319,7 +1319,7 @@ class Service(_message.Message):
     is_retiring: _builtins.bool
     """It is no longer part of its stack's release, but keeps serving until that has succeeded."""
     rolls_with_pod: _builtins.bool
-    """Sharers only: the pod's owner has the rollout, and `update_status` is a copy. Unset after a change that running
+    """Sidecars only: the pod's owner has the rollout, and `update_status` is a copy. Unset after a change that running
     pods take in place.
     """
     highest_spec_version: _builtins.int
@@ -1922,7 +1922,7 @@ class Task(_message.Message):
     partner_task_id: _builtins.str
     """In a pod: the task whose network namespace this one shares. It runs only while that task does."""
     replaced_for: _builtins.str
-    """On the task that owns a pod: the name of the sharer for which the pod is being replaced."""
+    """On the task that owns a pod: the name of the sidecar for which the pod is being replaced."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     @_builtins.property

@@ -165,13 +165,13 @@ class NodeShutdown:
         )
 
     def _longest_stop_s(self, limit_s: float) -> float:
-        sharers = (each.prepared for each in self._worker.controllers.values() if each.task.partner_task_id)
-        sharers_s = max((each.stop_grace_s for each in sharers if each), default=0)  # their partners stop after them
+        sidecars = (each.prepared for each in self._worker.controllers.values() if each.task.partner_task_id)
+        sidecars_s = max((each.stop_grace_s for each in sidecars if each), default=0)  # their partners stop after them
         stops_s = []
         for controller in self._worker.controllers.values():
             if controller.prepared and not controller.is_finished:
                 delay_s = longest_stop_delay_ms(controller.task) / 1000
-                exit_s = sharers_s + controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S
+                exit_s = sidecars_s + controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S
                 stops_s.append(delay_s + min(limit_s, exit_s))
         return max(stops_s, default=min(limit_s, LAST_GRACE_S + KILL_WAIT_S))
 

@@ -385,10 +385,10 @@ class TaskController:
             elif probing in done:
                 failure = probing.result()
                 self._pod.close()
-                # This unhealthy task may be a VPN client whose connection is down. Its sharers get no grace period,
+                # This unhealthy task may be a VPN client whose connection is down. Its sidecars get no grace period,
                 # because their traffic could bypass the VPN meanwhile.
-                for sharer_id in list(self._pod.running):
-                    await send_signal(self._context.runtime, sharer_id, signal.SIGKILL)
+                for sidecar_id in list(self._pod.running):
+                    await send_signal(self._context.runtime, sidecar_id, signal.SIGKILL)
                 await self._stop()
                 raise failure
             else:
@@ -434,7 +434,7 @@ class TaskController:
 
     async def terminate(self, settings: PreparedTask) -> ContainerExit:
         """Stops the container with the signal and grace period of `settings`. The desired state does not change."""
-        await self._pod.stop_sharers()
+        await self._pod.stop_sidecars()
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
         async with self._context.freezes.thawed(self.task):
@@ -451,9 +451,9 @@ class TaskController:
     # ---- states ------------------------------------------------------------------------------------
 
     def _mark_running(self, message: str) -> None:
-        """Notes that the container is up, which lets its sharers start. The task is RUNNING only once they run too.
+        """Notes that the container is up, which lets its sidecars start. The task is RUNNING only once they run too.
 
-        Otherwise a pod would get traffic before all its members work. A task without sharers is RUNNING at once.
+        Otherwise a pod would get traffic before all its members work. A task without sidecars is RUNNING at once.
         """
         awaited = self._pod.up(self.status.container.pid, partial(self._mark_pod_running, message))
         if awaited and self.status.state < types.TASK_STATE_RUNNING:
@@ -461,7 +461,7 @@ class TaskController:
             self.tracker.report()
 
     def _mark_pod_running(self, message: str) -> None:
-        """Reports RUNNING, now that no sharer is awaited. If this task is a sharer, its partner stops awaiting it."""
+        """Reports RUNNING, now that no sidecar is awaited. If this task is a sidecar, its partner stops awaiting it."""
         self._pod.release_partner()
         if self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())

@@ -1,7 +1,8 @@
 """Orders the starts and stops of the tasks that share a network namespace. See docs/decisions/0089-pods.md.
 
-A sharer starts once its partner is up, and the partner counts as running once its sharers do. The partner leaves the
-load balancers first, and stops last. When it exits unasked, the supervisor kills its sharers, with or without an agent.
+A sidecar starts once its partner is up, and the partner counts as running once its sidecars do. The partner leaves the
+load balancers first, and stops last. When it exits unasked, the supervisor kills its sidecars, with or without an
+agent.
 """
 
 from __future__ import annotations
@@ -14,31 +15,31 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_support.waiting import wait_until
 
-#: The links of a node by task ID. A sharer may be assigned before its partner, and then keeps that one's link alive.
+#: The links of a node by task ID. A sidecar may be assigned before its partner, and then keeps that one's link alive.
 PodLinks = WeakValueDictionary[str, "PodLink"]
 
 
 class PodLink:
-    """What a task's partner and sharers know about it. Most tasks have neither."""
+    """What a task's partner and sidecars know about it. Most tasks have neither."""
 
     def __init__(self) -> None:
         #: Set when the leader changes the task, or its pod changes.
         self.changed = asyncio.Event()
         self.partner: PodLink | None = None
-        #: The sharers whose containers run, by task ID.
+        #: The sidecars whose containers run, by task ID.
         self.running: dict[str, PodLink] = {}
         #: The container's main process once it is started and healthy, otherwise 0.
         self.pid = 0
         self.task = Task()
         #: The addresses of its host name, unless it has a partner.
         self.own_addresses: list[str] = []
-        #: Whether its sharers have been told to stop.
+        #: Whether its sidecars have been told to stop.
         self.is_closing = False
         #: Whether its container is gone.
         self.is_over = False
         self._has_started = False
-        self.sharers: set[PodLink] = set()
-        #: The latest task of each sharer that has yet to run, by service name.
+        self.sidecars: set[PodLink] = set()
+        #: The latest task of each sidecar that has yet to run, by service name.
         self.awaited: dict[str, PodLink] = {}
         self._on_complete: Callable[[], None] | None = None
 
@@ -48,7 +49,7 @@ class PodLink:
         link = links.setdefault(task.id, PodLink())
         if task.partner_task_id:
             link.partner = links.setdefault(task.partner_task_id, PodLink())
-            link.partner.sharers.add(link)
+            link.partner.sidecars.add(link)
             link.partner.awaited[task.service_name] = link
         link.update(task)
         if has_container:
@@ -98,7 +99,7 @@ class PodLink:
             self.partner.running[self.task.id] = self
 
     def up(self, pid: int, on_complete: Callable[[], None]) -> list[str]:
-        """Lets the sharers start, and calls `on_complete` once they have run. Returns the names of those awaited."""
+        """Lets the sidecars start, and calls `on_complete` once they have run. Returns the names of those awaited."""
         self.pid = pid
         self._on_complete = on_complete
         self.notify()
@@ -111,7 +112,7 @@ class PodLink:
             self.partner.notify()
 
     def close(self) -> None:
-        """Tells the sharers to stop."""
+        """Tells the sidecars to stop."""
         self.is_closing = True
         self._on_complete = None
         self.notify()
@@ -122,26 +123,26 @@ class PodLink:
         self.close()
         self.awaited.clear()
         if self.partner is not None:
-            self.partner.sharers.discard(self)
+            self.partner.sidecars.discard(self)
             self.partner.running.pop(self.task.id, None)
             self.partner.changed.set()
         if state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_SHUTDOWN):
             self.release_partner()
 
     async def wait_for_turn(self) -> None:
-        """Keeps a sharer serving while its stopping partner drains the pod's connections."""
+        """Keeps a sidecar serving while its stopping partner drains the pod's connections."""
         partner = self.partner
         if partner is not None and partner.task.desired_state > types.TASK_STATE_RUNNING:
             await wait_until(lambda: partner.is_closing or self.is_over, self.changed)
 
-    async def stop_sharers(self) -> None:
-        """Returns once the sharers have stopped, each within its own grace period."""
+    async def stop_sidecars(self) -> None:
+        """Returns once the sidecars have stopped, each within its own grace period."""
         self.close()
         await wait_until(lambda: not self.running or self.is_over, self.changed)
 
     def notify(self) -> None:
-        """Wakes whoever waits for this task, and completes its start if no sharer is awaited."""
-        for link in (self, *self.sharers):
+        """Wakes whoever waits for this task, and completes its start if no sidecar is awaited."""
+        for link in (self, *self.sidecars):
             link.changed.set()
         on_complete = self._on_complete
         if not self.awaited and on_complete is not None:

@@ -65,7 +65,7 @@ def replacements(
             continue
         partner = _live_partner(last, partners) if last.partner_task_id else ""
         if partner != last.partner_task_id:
-            if partner:  # a new partner always gets its sharers
+            if partner:  # a new partner always gets its sidecars
                 created.append(_replacement(last, _WITH_PARTNER, now_ms, new_id()))
                 created[-1].partner_task_id = partner
             continue
@@ -79,13 +79,13 @@ def replacements(
     return created
 
 
-def _live_partner(sharer: objects.Task, tasks: Sequence[objects.Task]) -> str:
-    """Returns the ID of a sharer's partner if that is alive, or else of its replacement by this node, if any."""
-    place = (partner_of(sharer.spec), sharer.stack_id, sharer.slot)
+def _live_partner(sidecar: objects.Task, tasks: Sequence[objects.Task]) -> str:
+    """Returns the ID of a sidecar's partner if that is alive, or else of its replacement by this node, if any."""
+    place = (partner_of(sidecar.spec), sidecar.stack_id, sidecar.slot)
     in_place = [task for task in tasks if (task.service_name, task.stack_id, task.slot) == place]
     live = [task for task in in_place if _should_run(task) and not _has_ended(task)]
-    if any(task.id == sharer.partner_task_id for task in live):
-        return sharer.partner_task_id
+    if any(task.id == sidecar.partner_task_id for task in live):
+        return sidecar.partner_task_id
     return next((task.id for task in live if task.replaces), "")
 
 

@@ -345,7 +345,7 @@ class Supervisor:
         if container.status == names.STATUS_EXITED:
             return
         # This comes first: if the container was a VPN client, those that share its network now bypass the VPN.
-        self.kill_sharers(container.id)
+        self.kill_sidecars(container.id)
         if container.child is not None:
             container.child.read()
             self.on_child_update(container)
@@ -429,11 +429,11 @@ class Supervisor:
 
     # ---- signals, deletion and updates ----
 
-    def kill_sharers(self, partner_id: str) -> None:
+    def kill_sidecars(self, partner_id: str) -> None:
         """Kills all processes in the containers that share a container's network namespace."""
-        for sharer in [each for each in self.by_pid.values() if each.partner == partner_id]:
-            send_signal(self.cgroups, sharer, signal.SIGKILL, all_processes=False)
-            self.cgroups.kill(sharer.cgroup)
+        for sidecar in [each for each in self.by_pid.values() if each.partner == partner_id]:
+            send_signal(self.cgroups, sidecar, signal.SIGKILL, all_processes=False)
+            self.cgroups.kill(sidecar.cgroup)
 
     def delete(self, container: Container, done: Callable[[], None], *, force: bool) -> None:
         """Deletes a container. With `force`, a running container is killed first."""

@@ -25,7 +25,7 @@ def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Ser
 
 
 def _awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
-    """Returns the partners and sharers of each member of a pod that cannot finish without them, by name."""
+    """Returns the partners and sidecars of each member of a pod that cannot finish without them, by name."""
     by_name = {each.spec.annotations.name: each for each in services}
     specs = {name: each.spec for name, each in by_name.items()}
     members: dict[str, list[str]] = {}
@@ -62,8 +62,8 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
             break
         own |= held  # These may block their dependants, which may then hold up other pods.
     # The canaries are those of the pod, which one command promotes.
-    sharers = {each.spec.annotations.name for each in services if each.rolls_with_pod}
-    return [replace(each, canaries=None) if each.name in sharers else each for each in found.values()]
+    sidecars = {each.spec.annotations.name for each in services if each.rolls_with_pod}
+    return [replace(each, canaries=None) if each.name in sidecars else each for each in found.values()]
 
 
 def _held_up(

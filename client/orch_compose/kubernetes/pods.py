@@ -37,18 +37,18 @@ _NODE_LABELS: Final = {
 def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool) -> Table:
     """Returns the template, and adds the objects that it needs. Each member must come after its partner.
 
-    A partner becomes a sidecar, which starts before its sharers and stops after them.
+    A partner becomes an init container that keeps running, so it starts before its sidecars and stops after them.
     """
     owner = members[0]
     volumes: list[Table] = []
-    sidecars = []
+    init_containers = []
     containers = []
     annotations: Table = {}
     stop_ms = 0
     partners = {partner_of(spec.task) for spec in members}
-    for sharer in members[1:]:
-        take(sharer.task.container.namespaces, "network")
-        take(sharer, "mode")  # that of its partner
+    for sidecar in members[1:]:
+        take(sidecar.task.container.namespaces, "network")
+        take(sidecar, "mode")  # that of its partner
     selector = {"app.kubernetes.io/name": out.name("service", owner.annotations.name)}
     add_names(out, members, selector)
     for spec in members:
@@ -59,15 +59,15 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
         mounts = mounts_of(out, spec, volumes, is_global=is_global)
         container = container_of(out, spec) | compact(volumeMounts=mounts)
         if spec.annotations.name in partners:
-            sidecars.append(container | {"restartPolicy": "Always"})
+            init_containers.append(container | {"restartPolicy": "Always"})
         else:
             containers.append(container)
-    containers[0] |= compact(ports=add_ports(out, owner, selector))  # The host ports of a sidecar have no effect.
+    containers[0] |= compact(ports=add_ports(out, owner, selector))  # The host ports of an init container are ignored.
     add_ingress(out, owner, selector)
     if owner.task.container.sysctls:
         out.note(owner.annotations.name, "a kubelet refuses most sysctls unless it lists them in allowedUnsafeSysctls")
     pod = compact(
-        initContainers=sidecars,
+        initContainers=init_containers,
         containers=containers,
         volumes=volumes,
         terminationGracePeriodSeconds=seconds(stop_ms),

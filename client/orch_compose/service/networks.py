@@ -65,7 +65,7 @@ def read_attachments(
 ) -> list[NetworkAttachmentConfig]:
     """Returns the service's network attachments, each with ``aliases``. Falls back to the default network."""
     predefined = predefined_network(service, project)
-    if predefined.startswith(SERVICE_PREFIX):  # `join_pods` reports the networks of a sharer
+    if predefined.startswith(SERVICE_PREFIX):  # `join_pods` reports the networks of a sidecar
         return [NetworkAttachmentConfig(target=name) for name, _ in service.named("networks")]
     fallback = _fallback_network(service, project)
     if predefined:

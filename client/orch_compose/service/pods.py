@@ -6,25 +6,32 @@ from collections import Counter
 from collections.abc import Iterable
 
 from orch_compose.syntax.view import MappingView
-from orch_model.services.pods import TOO_LARGE, count_problem, partner_of, partner_problem, partners_of, sharer_problems
+from orch_model.services.pods import (
+    TOO_LARGE,
+    count_problem,
+    partner_of,
+    partner_problem,
+    partners_of,
+    sidecar_problems,
+)
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec
 
 
 def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) -> None:
-    """Checks each sharer, gives it the mode of the pod's owner, and makes its name an alias of the owner."""
+    """Checks each sidecar, gives it the mode of the pod's owner, and makes its name an alias of the owner."""
     specs = {spec.annotations.name: spec for spec in services}
     views = {f"{stack}_{key}": view for key, view in root.named("services")}
-    sharers = [spec for spec in specs.values() if partner_of(spec.task)]
+    sidecars = [spec for spec in specs.values() if partner_of(spec.task)]
     joined: Counter[str] = Counter()
-    for spec in sharers:
+    for spec in sidecars:
         view = views[spec.annotations.name]
         partners = partners_of(spec, specs)
         owner = specs.get(partners[-1], spec)  # a missing one is reported below
         joined[partners[-1]] += 1
         if joined[partners[-1]] == defaults.POD_SERVICES:
             view.error("network_mode", TOO_LARGE)
-        for key, problem in sharer_problems(spec):
+        for key, problem in sidecar_problems(spec):
             inner, _, last = key.rpartition(".")
             _within(view, inner).error(last, problem)
         _follow_mode(view, spec, owner)
@@ -35,13 +42,13 @@ def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) ->
         for attachment in owner.task.networks:
             if alias not in attachment.aliases:
                 attachment.aliases.append(alias)
-    for spec in sharers:
+    for spec in sidecars:
         if problem := partner_problem(spec, specs):
             views[spec.annotations.name].error("network_mode", problem)
 
 
 def _follow_mode(view: MappingView, spec: ServiceSpec, owner: ServiceSpec) -> None:
-    """Gives a sharer the owner's mode and count, unless the file has its own for it."""
+    """Gives a sidecar the owner's mode and count, unless the file has its own for it."""
     deploy = view.view("deploy")
     count_view, count_key = (deploy, "replicas") if deploy.has("replicas") else (view, "scale")
     if count_view.has(count_key):

@@ -1,8 +1,8 @@
 """Pods: services that run in the network namespace of another service. See docs/decisions/0089-pods.md.
 
-A *sharer* has ``network_mode: service:NAME`` and names its *partner*, which is in the same stack and may be a sharer
+A *sidecar* has ``network_mode: service:NAME`` and names its *partner*, which is in the same stack and may be a sidecar
 itself. The partner that shares nobody's network is the pod's *owner*. It has the networks, ports, routes and replica
-count of the pod, and its tasks decide where the pod runs. A sharer's task names its partner's in `partner_task_id`.
+count of the pod, and its tasks decide where the pod runs. A sidecar's task names its partner's in `partner_task_id`.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str
 
 
 def replacement_reason(task: Task) -> str:
-    """Returns why a sharer has asked for this owner's pod to be replaced, or an empty string."""
+    """Returns why a sidecar has asked for this owner's pod to be replaced, or an empty string."""
     if not task.replaced_for:
         return ""
     return f"{task.replaced_for}, which is in its pod, needs a new version or another node"
 
 
-def sharer_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yields each setting that a sharer cannot have: its key in a stack file, and the problem with advice."""
+def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yields each setting that a sidecar cannot have: its key in a stack file, and the problem with advice."""
     if not (partner := partner_of(spec.task)):
         return
     container = spec.task.container
@@ -93,7 +93,7 @@ def sharer_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def partner_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
-    """Returns why a sharer cannot join its partner, or an empty string. `specs` has the stack's services by name."""
+    """Returns why a sidecar cannot join its partner, or an empty string. `specs` has the stack's services by name."""
     name = partner_of(spec.task)
     if spec.annotations.name in partners_of(spec, specs):
         return "services cannot share each other's networks in a cycle: remove network_mode from one of them"
@@ -111,7 +111,7 @@ def partner_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
 
 
 def count_problem(spec: ServiceSpec) -> str:
-    """Returns the message for a sharer that asks for another replica count than its partner has."""
+    """Returns the message for a sidecar that asks for another replica count than its partner has."""
     partner = partner_of(spec.task)
     return f"it has one task for each task of {partner}, so it has no replica count of its own: scale {partner} instead"
 

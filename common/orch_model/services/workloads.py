@@ -17,7 +17,7 @@ class Workload(enum.Enum):
     JOB = "job"
     SCHEDULED_JOB = "scheduled job"
     #: A member of a pod that follows its partner's tasks. The pod's owner is replicated or global.
-    SHARER = "sharer"
+    SIDECAR = "sidecar"
     #: A standalone container, which is a service with one slot.
     CONTAINER = "container"
 
@@ -29,5 +29,5 @@ def workload_of(service: Service) -> Workload:
     if is_job(service):
         return Workload.SCHEDULED_JOB if is_scheduled(service) else Workload.JOB
     if partner_of(service.spec.task):
-        return Workload.SHARER
+        return Workload.SIDECAR
     return Workload.GLOBAL if is_global(service) else Workload.REPLICATED

@@ -312,8 +312,8 @@ def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
     if partner := partner_of(service.spec.task):
         yield Step(0, DETAIL, f"it runs one task beside each task of {partner}, whose network it shares")
     peers = (each.spec for each in snapshot.services.values() if each.stack_id == service.stack_id)
-    if sharers := [each.annotations.name for each in peers if partner_of(each.task) == service.spec.annotations.name]:
-        yield Step(0, DETAIL, f"its tasks are placed and replaced together with {', '.join(sorted(sharers))}, as pods")
+    if sidecars := [each.annotations.name for each in peers if partner_of(each.task) == service.spec.annotations.name]:
+        yield Step(0, DETAIL, f"its tasks are placed and replaced together with {', '.join(sorted(sidecars))}, as pods")
     if service.spec.HasField("autoscale") and not is_dormant(service):
         bounds = service.spec.autoscale
         if desired_tasks(service):

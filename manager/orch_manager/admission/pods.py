@@ -19,7 +19,7 @@ from orch_rpc.errors import FailedPrecondition
 def admit_pods(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str, pruned: Collection[str]
 ) -> list[str]:
-    """Checks the pods that a request touches, and gives each sharer its pod's replica count. Returns warnings.
+    """Checks the pods that a request touches, and gives each sidecar its pod's replica count. Returns warnings.
 
     Raises:
         FailedPrecondition: a member does not suit the others.
@@ -42,13 +42,13 @@ def _pods(
                 continue
             partner, owner = partners[0], partners[-1]
             is_new = name in written and partner_of((written[name] or Service()).spec.task) != partner
-            # A sharer whose partner has been removed can still be changed.
+            # A sidecar whose partner has been removed can still be changed.
             if (is_new or partner in specs) and (problem := partner_problem(spec, specs)):
                 raise FailedPrecondition(what, f"service {name}: {problem}")
             pods.setdefault(owner, []).append(spec)
             if len(pods[owner]) >= defaults.POD_SERVICES:
                 raise FailedPrecondition(what, f"service {name}: {TOO_LARGE}")
-        yield from ([specs[name], *sharers] for name, sharers in pods.items() if name in specs)
+        yield from ([specs[name], *sidecars] for name, sidecars in pods.items() if name in specs)
 
 
 def _specs_by_stack(
@@ -68,14 +68,14 @@ def _specs_by_stack(
 
 
 def _admit_pod(pod: Sequence[ServiceSpec], written: Mapping[str, Service | None], what: str) -> list[str]:
-    owner, *sharers = pod
+    owner, *sidecars = pod
     members = {spec.annotations.name: spec for spec in pod}
     starts_first = owner.update.order == UPDATE_ORDER_START_FIRST
     warnings = []
     for name in sorted(members.keys() & written.keys()):
         spec, old = members[name], (written[name] or Service()).spec
         if spec is owner:
-            _keep_aliases(owner, old, sharers)
+            _keep_aliases(owner, old, sidecars)
             continue
         unchanged = old.mode.replicated.replicas if written[name] else defaults.REPLICAS
         is_scaled = spec.mode != owner.mode and spec.mode.replicated.replicas != unchanged
@@ -85,17 +85,17 @@ def _admit_pod(pod: Sequence[ServiceSpec], written: Mapping[str, Service | None]
         if spec.update.order == UPDATE_ORDER_START_FIRST and not starts_first:
             warnings.append(f"service {name} is replaced with its pod: set start-first on {owner.annotations.name}")
     if starts_first or owner.HasField("canary"):
-        for spec in filter(exclusive_volume, sharers):
+        for spec in filter(exclusive_volume, sidecars):
             why = f"two tasks of {spec.annotations.name} would write to volume {exclusive_volume(spec)} during updates"
             advice = f"remove start-first and canary from {owner.annotations.name}, or set start-first on both"
             raise FailedPrecondition(what, why, advice)
     return warnings
 
 
-def _keep_aliases(owner: ServiceSpec, old: ServiceSpec, sharers: Iterable[ServiceSpec]) -> None:
-    """Keeps the names that lead to the owner's sharers. Docker's clients know nothing of them."""
+def _keep_aliases(owner: ServiceSpec, old: ServiceSpec, sidecars: Iterable[ServiceSpec]) -> None:
+    """Keeps the names that lead to the owner's sidecars. Docker's clients know nothing of them."""
     prefix = f"{owner.annotations.labels.get(NAMESPACE_LABEL)}_"
-    names = {spec.annotations.name.removeprefix(prefix) for spec in sharers}
+    names = {spec.annotations.name.removeprefix(prefix) for spec in sidecars}
     earlier = {item.target: item.aliases for item in old.task.networks}
     for item in owner.task.networks:
         lost = names.difference(item.aliases)

@@ -81,7 +81,7 @@ def requested_usage(reader: StoreReader, services: Collection[Service]) -> Usage
             continue
         partners = partners_of(service.spec, specs)
         owner = specs.get(partners[-1], service.spec) if partners else service.spec
-        tasks = most_tasks(owner)  # a sharer grows with its pod
+        tasks = most_tasks(owner)  # a sidecar grows with its pod
         if is_global(service):
             tasks = count_nodes(constraints_of(service.spec.task))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))

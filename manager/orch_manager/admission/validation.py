@@ -30,7 +30,7 @@ from orch_model.service_names import service_name_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES, most_tasks
-from orch_model.services.pods import partner_of, sharer_problems
+from orch_model.services.pods import partner_of, sidecar_problems
 from orch_model.services.schedules import schedule_problems
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
@@ -144,7 +144,7 @@ def service(spec: ServiceSpec, stack_name: str = "") -> Problems:
     yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))
     yield from (problem for _, problem in mismatches(spec))
-    yield from (problem for _, problem in sharer_problems(spec))
+    yield from (problem for _, problem in sidecar_problems(spec))
     yield from (problem for _, problem in schedule_problems(spec))
     yield from _task(spec.task)
     yield from _placeholders(spec)

@@ -74,7 +74,7 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
     for target in dict.fromkeys(targets):
         stack = next((each for each in reader.find(Stack, name=target) if is_visible(reader, each)), None)
         found += reader.find(Service, stack_id=stack.id) if stack else [resolve(reader, Service, target)]
-    owners = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sharers follow them
+    owners = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sidecars follow them
     return sorted({each.id: each for each in owners if not each.pending_delete}.values(), key=name_of)
 
 
@@ -150,7 +150,7 @@ def _live(reader: StoreReader, service: Service) -> list[Task]:
 
 
 def _example(reader: StoreReader, service: Service) -> Task:
-    """Returns a live task, or a stand-in: a node must also suit a sharer that starts later."""
+    """Returns a live task, or a stand-in: a node must also suit a sidecar that starts later."""
     return next(iter(_live(reader, service)), task_states.new_task(service, 1, task_id=service.id, now_ms=0))
 
 

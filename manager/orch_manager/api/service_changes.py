@@ -17,7 +17,7 @@ from orch_manager.releases.changes import with_new_run, with_new_spec, with_repl
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.kept_guards import keep_guards, kept_guard_warnings
 from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
-from orch_manager.releases.pods import added_sharers, as_given_up, is_given_up
+from orch_manager.releases.pods import added_sidecars, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
@@ -78,8 +78,8 @@ def write_spec(
             about_guards += _keep_guards(transaction, current or service, new)
             _check_references_exist(transaction, service, new, what)
         check_not_removed(transaction, new, current or service, what)
-    # A sharer that came with the pod's abandoned release has no version to return to.
-    given_up = added_sharers(transaction, service) if rollback and is_pod_release(service) else []
+    # A sidecar that came with the pod's abandoned release has no version to return to.
+    given_up = added_sidecars(transaction, service) if rollback and is_pod_release(service) else []
     context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
     warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
     members += number_pods(transaction, members, context.pruned)
@@ -104,8 +104,8 @@ def write_spec(
         if rollback and not is_job(service):
             note_requested_rollback(each, now_ms)
         transaction.update(each)
-    for sharer in given_up:
-        transaction.update(as_given_up(sharer))
+    for sidecar in given_up:
+        transaction.update(as_given_up(sidecar))
     if is_standalone(edited):
         update_tasks(transaction, edited)
     return edited, warnings + found if rollback else found  # an update has collected the others before
@@ -175,13 +175,13 @@ def write_scales(
                 transaction, [ServiceWrite(edited.spec, found, is_scale=True)], what, RequestContext(now_ms, found.team)
             )
         scaled[found.id] = edited
-    sharers = [
-        with_replicas(sharer, owner.spec.mode.replicated.replicas, now_ms)
+    sidecars = [
+        with_replicas(sidecar, owner.spec.mode.replicated.replicas, now_ms)
         for owner in scaled.values()
-        for sharer in pod_services(transaction, owner)[1:]
-        if sharer.id not in scaled
+        for sidecar in pod_services(transaction, owner)[1:]
+        if sidecar.id not in scaled
     ]
-    check_quotas(transaction, [*scaled.values(), *sharers], what)  # the orchestrator scales those
+    check_quotas(transaction, [*scaled.values(), *sidecars], what)  # the orchestrator scales those
     warnings = data_warnings(transaction, scaled.values())
     for edited in scaled.values():
         if edited != transaction.get(Service, edited.id):

@@ -168,7 +168,7 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
 
 
 def _may_be_partner(transaction: Transaction, old: Task, task_id: str) -> bool:
-    """Returns whether a sharer's replacement may name this task. An unknown one may be later in the same report."""
+    """Returns whether a sidecar's replacement may name this task. An unknown one may be later in the same report."""
     if (partner := transaction.get(Task, task_id)) is None:
         return bool(task_id)
     return (partner.node_id, partner.service_name, partner.slot) == (old.node_id, partner_of(old.spec), old.slot)

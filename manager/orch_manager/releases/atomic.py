@@ -57,7 +57,7 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
     def blame(service: Service) -> tuple[bool, ...]:
         """Returns a sort key. The service with the highest one is the most likely cause."""
         has_failed = service.outcome in UNSUCCESSFUL or is_stopped(service)
-        # All members of a pod stop together, and the crash of a partner also ends its sharers.
+        # All members of a pod stop together, and the crash of a partner also ends its sidecars.
         has_crashed = has_failed and last_crash(service) is not None
         is_first = has_crashed and not partner_of(service.spec.task)
         is_unfinished = service.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS

@@ -24,7 +24,7 @@ NOT_RUN = "not run again; --run-jobs would run it"
 
 
 def may_complete(service: Service) -> bool:
-    """Returns whether a service may be a one-shot task. A sharer is not, since each new pod needs its work."""
+    """Returns whether a service may be a one-shot task. A sidecar is not, since each new pod needs its work."""
     return may_be_one_shot(service) and not service.spec.endpoint.routes and not partner_of(service.spec.task)
 
 

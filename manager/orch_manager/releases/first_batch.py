@@ -50,7 +50,7 @@ class FirstBatch:
     Args:
         service: The service that is being rolled out.
         tasks: The tasks to choose from.
-        sharer_tasks: The tasks of the other members of its pod.
+        sidecar_tasks: The tasks of the other members of its pod.
         heartbeats: When their nodes were last heard from.
     """
 
@@ -58,13 +58,13 @@ class FirstBatch:
         self,
         service: Service,
         tasks: Iterable[Task],
-        sharer_tasks: Mapping[Slot, Sequence[Task]],
+        sidecar_tasks: Mapping[Slot, Sequence[Task]],
         heartbeats: Heartbeats,
     ) -> None:
         self._service = service
         self._heartbeats = heartbeats
         new = (task for task in tasks if is_serving(task) and belongs_to(task, service))
-        self._pods = [[task, *_members(sharer_tasks.get(slot_of(task), ()))] for task in new]
+        self._pods = [[task, *_members(sidecar_tasks.get(slot_of(task), ()))] for task in new]
 
     def has_passed(self) -> bool:
         """Returns whether a replica has passed."""
@@ -81,12 +81,12 @@ class FirstBatch:
         return self.end_ms()
 
     def _passed_at_ms(self, pod: Sequence[Task]) -> int:
-        # A sharer that has crashed counts too. Otherwise its crash would let a healthy owner pass at once.
+        # A sidecar that has crashed counts too. Otherwise its crash would let a healthy owner pass at once.
         return max(monitored_until_ms(task, self._service, self._heartbeats) for task in pod)
 
 
 def _members(tasks: Sequence[Task]) -> Iterator[Task]:
-    """Yields the serving tasks of each sharer. One that has none is represented by its newest task."""
+    """Yields the serving tasks of each sidecar. One that has none is represented by its newest task."""
     for service_id in {task.service_id for task in tasks}:
         own = [task for task in tasks if task.service_id == service_id]
         if any(map(is_serving, own)):
@@ -109,7 +109,7 @@ def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> 
     is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
     if is_rollback or task.status.state == COMPLETE:
         return 0
-    if task.status.state != RUNNING:  # a sharer that has crashed or is starting, beside an owner that runs
+    if task.status.state != RUNNING:  # a sidecar that has crashed or is starting, beside an owner that runs
         return task.status.timestamp_unix_ms + monitor_ms(effective_config(service))
     if task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0

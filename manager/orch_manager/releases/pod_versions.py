@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from orch_manager.releases.pods import added_sharers, is_given_up
+from orch_manager.releases.pods import added_sidecars, is_given_up
 from orch_manager.releases.rollback import rollback_spec
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
-from orch_manager.state.pods import pod_services, sharers
+from orch_manager.state.pods import pod_services, sidecars
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
@@ -48,7 +48,7 @@ def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collectio
                 unwritten[name_of(mate)] = mate
     members |= {name: Member(copy_spec(mate.spec), mate) for name, mate in unwritten.items()}
     for pod in _pods(members):
-        if len(pod) > 1 or sharers(reader, pod[0].spec):  # a sharer that leaves stays beside the old tasks
+        if len(pod) > 1 or sidecars(reader, pod[0].spec):  # a sidecar that leaves stays beside the old tasks
             number = _version_for(reader, pod)
             owner = pod[0].spec
             if owner.annotations.name not in unwritten or owner.task.pod_version != number:
@@ -66,7 +66,7 @@ def join_pod(reader: StoreReader, new: Service) -> None:
 
 
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
-    """Yields the services in the pod of a write, except a sharer that came with a new revision which is given up."""
+    """Yields the services in the pod of a write, except a sidecar that came with a new revision which is given up."""
     for mate in pod_services(reader, Service(spec=write.spec)):
         if is_leaving(mate):
             continue
@@ -86,10 +86,10 @@ def _pods(members: dict[str, Member]) -> Iterator[list[Member]]:
 
 
 def _adopt_update_settings(pod: Sequence[Member]) -> None:
-    """Gives the owner the settings that only a sharer has. Only the owner lets pods overlap, or tolerates failures."""
+    """Gives the owner the settings that only a sidecar has. Only the owner lets pods overlap, or tolerates failures."""
     owner = pod[0].spec
-    for sharer in sorted((member.spec for member in pod[1:]), key=lambda spec: spec.annotations.name):
-        for own, offered in ((owner.update, sharer.update), (owner.rollback, sharer.rollback)):
+    for sidecar in sorted((member.spec for member in pod[1:]), key=lambda spec: spec.annotations.name):
+        for own, offered in ((owner.update, sidecar.update), (owner.rollback, sidecar.rollback)):
             taken = {"order", "max_failure_ratio", *(field.name for field, _ in own.ListFields())}
             if offered.failure_action == FAILURE_ACTION_CONTINUE:
                 taken.add("failure_action")
@@ -110,7 +110,7 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
     left_out = [mate for mate in pod_services(reader, first) if name_of(mate) not in names]
     for number in (pod_version(first), pod_version(first.previous)):
         if any(pod_version(mate) == number and is_given_up(reader, mate) for mate in left_out):
-            continue  # that sharer would join the new pods
+            continue  # that sidecar would join the new pods
         # New limits or constraints need no new pods, but they are part of a new revision that is under way.
         may_adjust = number == pod_version(first) and not (has_new_revision or must_move)
         if all(_is_in_version(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
@@ -120,7 +120,7 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
 
 
 def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool:
-    """Returns whether the new constraints of a sharer exclude a node that one of its pods has."""
+    """Returns whether the new constraints of a sidecar exclude a node that one of its pods has."""
     constraints = constraints_of(spec.task)
     if not partner_of(spec.task) or is_global(service) or constraints == constraints_of(service.spec.task):
         return False
@@ -147,7 +147,7 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
     if not is_pod_release(service) or not keeps_partner(service):
         return []
     restored = []
-    added = added_sharers(reader, service)
+    added = added_sidecars(reader, service)
     for mate in pod_services(reader, service):
         is_left_out = is_leaving(mate) or mate in added
         if mate.id == service.id or is_left_out or not mate.HasField("previous"):

@@ -18,16 +18,16 @@ from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
 def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the services that share a rollout with this one. The first has it, and the others show a copy."""
-    owner, *sharers = pod_services(reader, service)
+    owner, *sidecars = pod_services(reader, service)
     is_owner_gone = owner.pending_delete or partner_of(owner.spec.task)
-    if not sharers or is_owner_gone:
+    if not sidecars or is_owner_gone:
         return [service]
     members = [owner]
-    for sharer in sharers:
-        is_left_out = is_leaving(sharer) or sharer.wait.reason == WAIT_REASON_PARTNER
-        follows_owner = sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner)
+    for sidecar in sidecars:
+        is_left_out = is_leaving(sidecar) or sidecar.wait.reason == WAIT_REASON_PARTNER
+        follows_owner = sidecar.rolls_with_pod and pod_version(sidecar) == pod_version(owner)
         if follows_owner and not is_left_out:
-            members.append(sharer)
+            members.append(sidecar)
     return members if any(member.id == service.id for member in members) else [service]
 
 
@@ -36,24 +36,24 @@ def steered_service(reader: StoreReader, service: Service) -> Service:
     return rollout_members(reader, service)[0]
 
 
-def revision_beside(partner: Task, sharer: Service) -> AnyRevision | None:
-    """Returns the revision of a sharer that belongs with a task of its partner, or None if it has none."""
-    revisions: tuple[AnyRevision, ...] = (sharer, sharer.previous)
+def revision_beside(partner: Task, sidecar: Service) -> AnyRevision | None:
+    """Returns the revision of a sidecar that belongs with a task of its partner, or None if it has none."""
+    revisions: tuple[AnyRevision, ...] = (sidecar, sidecar.previous)
     for revision in revisions:
         task = revision.spec.task
         if partner_of(task) == partner.service_name and task.pod_version == partner.spec.pod_version:
             return revision
-    # The pods of a replaced revision serve until their successors do. A sharer that came later was never in them.
-    was_in_pod = partner_of(sharer.previous.spec.task) == partner.service_name
-    if was_in_pod and has_fallback(sharer) and not sharer.is_retiring:
-        return sharer.previous
+    # The pods of a replaced revision serve until their successors do. A sidecar that came later was never in them.
+    was_in_pod = partner_of(sidecar.previous.spec.task) == partner.service_name
+    if was_in_pod and has_fallback(sidecar) and not sidecar.is_retiring:
+        return sidecar.previous
     return None
 
 
-def with_rollout_of(sharer: Service, owner: Service, now_ms: int) -> Service:
-    """Returns a copy of a sharer that shows the rollout of its pod."""
-    edited = copy_of(sharer)
-    old = sharer.update_status
+def with_rollout_of(sidecar: Service, owner: Service, now_ms: int) -> Service:
+    """Returns a copy of a sidecar that shows the rollout of its pod."""
+    edited = copy_of(sidecar)
+    old = sidecar.update_status
     new = owner.update_status
     if old.state not in UNFINISHED and new.state not in UNFINISHED:
         return edited
@@ -78,37 +78,37 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
     return ""
 
 
-def added_sharers(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the sharers that have come with the new revision of a pod, and so have nothing to return to."""
-    owner, *sharers = rollout_members(reader, service)
+def added_sidecars(reader: StoreReader, service: Service) -> list[Service]:
+    """Returns the sidecars that have come with the new revision of a pod, and so have nothing to return to."""
+    owner, *sidecars = rollout_members(reader, service)
     if not (has_fallback(owner) and is_pod_release(owner)):
         return []
 
-    def is_added(sharer: Service) -> bool:
-        was_in_stable_pod = keeps_partner(sharer) and pod_version(sharer.previous) == pod_version(owner.previous)
-        return not (was_in_stable_pod or sharer.HasField("stable_revision"))
+    def is_added(sidecar: Service) -> bool:
+        was_in_stable_pod = keeps_partner(sidecar) and pod_version(sidecar.previous) == pod_version(owner.previous)
+        return not (was_in_stable_pod or sidecar.HasField("stable_revision"))
 
-    return list(filter(is_added, sharers))
+    return list(filter(is_added, sidecars))
 
 
-def as_given_up(sharer: Service) -> Service:
-    """Returns a copy of one of the `added_sharers` after a rollback. It runs while the new revision's pods do."""
-    edited = copy_of(sharer)
-    edited.is_retiring = bool(sharer.stack_id)  # only a stack's release ends a retirement
+def as_given_up(sidecar: Service) -> Service:
+    """Returns a copy of one of the `added_sidecars` after a rollback. It runs while the new revision's pods do."""
+    edited = copy_of(sidecar)
+    edited.is_retiring = bool(sidecar.stack_id)  # only a stack's release ends a retirement
     return edited
 
 
 def is_given_up(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service is a sharer that has never worked, and whose pod has returned to an earlier version."""
+    """Returns whether a service is a sidecar that has never worked and whose pod has returned to an earlier version."""
     if service.HasField("stable_revision") or not partner_of(service.spec.task):
         return False
     return pod_version(service) > pod_version(pod_services(reader, service)[0])
 
 
 def waiting_together(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the services whose wait ends with this one's. A new sharer waits alone, and joins its pods later."""
-    owner, *sharers = rollout_members(reader, service)
-    members = [owner, *(sharer for sharer in sharers if is_waiting(sharer) and sharer.HasField("previous"))]
+    """Returns the services whose wait ends with this one's. A new sidecar waits alone, and joins its pods later."""
+    owner, *sidecars = rollout_members(reader, service)
+    members = [owner, *(sidecar for sidecar in sidecars if is_waiting(sidecar) and sidecar.HasField("previous"))]
     is_together = is_waiting(owner) and any(member.id == service.id for member in members)
     return members if is_together else [service]
 

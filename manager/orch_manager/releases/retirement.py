@@ -41,7 +41,7 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     #: By exclusive use, who takes it over.
     successors: dict[str, str] = {}
     pod_versions: dict[str, int] = {}
-    #: By the name of a sharer's former partner, why its pods would be incomplete.
+    #: By the name of a sidecar's former partner, why its pods would be incomplete.
     deserted: dict[str, str] = {}
     for service in written:
         pod_versions[name_of(service)] = pod_version(service)
@@ -72,14 +72,14 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     return reasons
 
 
-def _deserted_partners(sharer: Service, stored: Service) -> Iterator[tuple[str, str]]:
-    """Yields the former partners beside which a sharer cannot go on running, each with the reason."""
-    former = partner_of(sharer.previous.spec.task)
+def _deserted_partners(sidecar: Service, stored: Service) -> Iterator[tuple[str, str]]:
+    """Yields the former partners beside which a sidecar cannot go on running, each with the reason."""
+    former = partner_of(sidecar.previous.spec.task)
     oldest = partner_of(stored.previous.spec.task)
-    if has_fallback(sharer) and not keeps_partner(sharer) and exclusive_volume(sharer.spec):
-        yield former, f"{name_of(sharer)} leaves its pod with volume {exclusive_volume(sharer.spec)}"
-    if oldest not in ("", former, partner_of(sharer.spec.task)):  # a service keeps only two revisions
-        yield oldest, f"{name_of(sharer)} no longer has the version that ran in its pod"
+    if has_fallback(sidecar) and not keeps_partner(sidecar) and exclusive_volume(sidecar.spec):
+        yield former, f"{name_of(sidecar)} leaves its pod with volume {exclusive_volume(sidecar.spec)}"
+    if oldest not in ("", former, partner_of(sidecar.spec.task)):  # a service keeps only two revisions
+        yield oldest, f"{name_of(sidecar)} no longer has the version that ran in its pod"
 
 
 def _present_uses(service: Service | None) -> set[str]:

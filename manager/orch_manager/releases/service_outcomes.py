@@ -81,15 +81,15 @@ def record_rollout_status(
 def _pod_works(transaction: Transaction, service: Service) -> bool:
     """Returns whether the other members let a new revision succeed.
 
-    The owner judges for all, and its sharers follow.
+    The owner judges for all, and its sidecars follow.
     """
-    owner, *sharers = rollout_members(transaction, service)
+    owner, *sidecars = rollout_members(transaction, service)
     if owner.id != service.id:
         return owner.outcome in _GOOD
-    for sharer in sharers:
-        tasks = transaction.find(Task, service_id=sharer.id)
-        status = judge(_evidence(transaction, sharer, tasks, transaction.now_unix_ms))
-        if status.outcome not in _GOOD and not is_waiting(sharer):
+    for sidecar in sidecars:
+        tasks = transaction.find(Task, service_id=sidecar.id)
+        status = judge(_evidence(transaction, sidecar, tasks, transaction.now_unix_ms))
+        if status.outcome not in _GOOD and not is_waiting(sidecar):
             return False
     return True
 

@@ -87,7 +87,7 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
         elif unmet := _unmet_new_constraints(reader, service):
             edited.update_status.state = UPDATE_STATE_PAUSED
             edited.update_status.message = f"update paused: {unmet}"
-    # A sharer follows its partner, and a rollout that has begun does not wait again.
+    # A sidecar follows its partner, and a rollout that has begun does not wait again.
     may_wait = not partner_of(service.spec.task) and (is_stable(service) or is_waiting(service))
     if may_wait and any(member.spec.depends_on for member in pod_services(reader, service)):
         edited.wait.reason = WAIT_REASON_START

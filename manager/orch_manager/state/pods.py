@@ -15,13 +15,13 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def partner_service(reader: StoreReader, spec: ServiceSpec) -> Service | None:
-    """Returns a sharer's partner. A service of another stack that has taken its name does not count."""
+    """Returns a sidecar's partner. A service of another stack that has taken its name does not count."""
     name, stack = partner_of(spec.task), spec.annotations.labels.get(NAMESPACE_LABEL)
     found = reader.find(Service, name=name) if name else ()
     return next((item for item in found if item.spec.annotations.labels.get(NAMESPACE_LABEL) == stack), None)
 
 
-def sharers(reader: StoreReader, spec: ServiceSpec) -> list[Service]:
+def sidecars(reader: StoreReader, spec: ServiceSpec) -> list[Service]:
     """Returns the services that name this one as their partner."""
     found = reader.find(Service, partner=(spec.annotations.labels.get(NAMESPACE_LABEL), spec.annotations.name))
     return sorted(found, key=lambda item: item.spec.annotations.name)
@@ -38,8 +38,8 @@ def pod_services(reader: StoreReader, service: Service) -> list[Service]:
         chain[partner.spec.annotations.name] = partner
         partner = partner_service(reader, partner.spec)
     members = [*reversed(chain.values())]
-    for member in members:  # the list grows, so sharers of sharers are found too
-        members += [item for item in sharers(reader, member.spec) if item.spec.annotations.name not in chain]
+    for member in members:  # the list grows, so sidecars of sidecars are found too
+        members += [item for item in sidecars(reader, member.spec) if item.spec.annotations.name not in chain]
     return members
 
 
@@ -53,7 +53,7 @@ def member_examples(reader: StoreReader, task: Task) -> Iterator[Task]:
 
 
 def running_members(reader: StoreReader, owner: Service) -> list[Service]:
-    """Works like `pod_services`, but a retiring owner also keeps the sharers that its successor has taken over."""
+    """Works like `pod_services`, but a retiring owner also keeps the sidecars that its successor has taken over."""
     members = pod_services(reader, owner)
     if not any(each.is_retiring for each in members):
         return members
@@ -81,14 +81,17 @@ def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
     if service is None:
         return [owner]
     members = {owner.id: owner}
-    for sharer in running_members(reader, service)[1:]:
-        for other in reader.find(Task, slot=(sharer.id, slot_of(owner))):
+    for sidecar in running_members(reader, service)[1:]:
+        for other in reader.find(Task, slot=(sidecar.id, slot_of(owner))):
             if other.partner_task_id in members and not task_states.is_terminal(other):
                 members[other.id] = other
     return list(members.values())
 
 
 def is_open(task: Task) -> bool:
-    """Returns whether sharers may join a task. An earlier version of their partner may have used the node's network."""
+    """Returns whether sidecars may join a task.
+
+    An earlier version of their partner may have used the node's network.
+    """
     is_live = task_states.should_run(task) and not task_states.is_terminal(task)
     return is_live and task.spec.container.namespaces.network != HOST

@@ -97,7 +97,7 @@ def test_each_decision_has_its_reason_in_events_explain_and_the_page(shop: Playg
 
 
 def test_a_deploy_with_docker_loses_nothing(shop: Playground) -> None:
-    """Docker's client drops ``x-orch``, ``devices`` and ``network_mode``, and puts each sharer on a network."""
+    """Docker's client drops ``x-orch``, ``devices`` and ``network_mode``, and puts each sidecar on a network."""
     before = {task.id for task in shop.running()}
     result = DockerCli(shop)("stack", "deploy", "--detach", "--resolve-image=never", "-c", shop.file(STACK), "shop")
     assert "shop_stats stays in the pod of shop_web" in result.stdout + result.stderr

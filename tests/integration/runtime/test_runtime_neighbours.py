@@ -102,7 +102,7 @@ def test_a_lease_on_passwd_is_not_awaited(client: RuntimeClient, sleeper: tuple[
 
 
 def test_a_partners_lease_is_not_awaited(sleeper: tuple[str, int], tmp_path: Path) -> None:
-    """The sharer fails with the reason."""
+    """The sidecar fails with the reason."""
     _, pid = sleeper
     (tmp_path / "hostname").write_text("app\n")
     resolver = Path(f"/proc/{pid}/root/etc/resolv.conf")

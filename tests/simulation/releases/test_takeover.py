@@ -56,7 +56,7 @@ async def test_the_old_pod_stays_until_the_new_sidecar_has_lasted(world: Pods) -
 
 @simulated
 async def test_two_writers_do_not_overlap_for_the_monitor_period(world: Pods) -> None:
-    """That also holds for a sharer's bind mount."""
+    """That also holds for a sidecar's bind mount."""
     writer = {"volumes": ["/srv/db:/data"], "deploy": {"update_config": {"order": "start-first"}}}
     await world.release(web=unchecked(1), side=side(1) | writer)
     release = asyncio.create_task(world.release(web=unchecked(2), side=side(2) | writer))

@@ -217,46 +217,46 @@ def test_scaling_by_hand() -> None:
     simulate(scenario, scaled(REQUESTS))
 
 
-def with_sharer(spec: StackSpec) -> StackSpec:
+def with_sidecar(spec: StackSpec) -> StackSpec:
     spec.services[0].annotations.labels[NAMESPACE_LABEL] = "shop"
     spec.services.append(member("app", "web", replicas=1))
     return spec
 
 
 def test_a_pod_grows_as_a_whole() -> None:
-    """The sharer's count is no change to the stack either."""
+    """The sidecar's count is no change to the stack either."""
 
     async def scenario(cluster: Loaded) -> None:
         await cluster.grow()
         assert len(cluster.running()) == 8
         index = cluster.store.index
-        await cluster.apply(with_sharer(scaled(REQUESTS)))
+        await cluster.apply(with_sidecar(scaled(REQUESTS)))
         assert cluster.store.index == index
         assert not diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
 
-    simulate(scenario, with_sharer(scaled(REQUESTS)))
+    simulate(scenario, with_sidecar(scaled(REQUESTS)))
 
 
 def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
-    """The release before them stays, and the sharer does not count as scaled by hand."""
+    """The release before them stays, and the sidecar does not count as scaled by hand."""
 
     async def scenario(cluster: Loaded) -> None:
-        await cluster.deploy(with_sharer(scaled(REQUESTS, V2)))
-        await cluster.deploy(with_sharer(scaled(REQUESTS, V2, most=6)))
+        await cluster.deploy(with_sidecar(scaled(REQUESTS, V2)))
+        await cluster.deploy(with_sidecar(scaled(REQUESTS, V2, most=6)))
         await cluster.scale("shop_web", 4)
         response = await roll_back(cluster)
         assert (response.restored_version, cluster.web.spec.autoscale.max_replicas) == (2, 5)
         assert (response.warnings, len(cluster.running())) == ([], 8)
 
-    simulate(scenario, with_sharer(scaled(REQUESTS)))
+    simulate(scenario, with_sidecar(scaled(REQUESTS)))
 
 
 def test_a_quota_counts_the_maximum() -> None:
-    """Growth needs no further admission, of a sharer either."""
+    """Growth needs no further admission, of a sidecar either."""
 
     async def scenario(cluster: Loaded) -> None:
         await cluster.set_team(tasks=5, domains=[HOST])
-        for spec in (scaled(most=6), with_sharer(scaled(most=3))):
+        for spec in (scaled(most=6), with_sidecar(scaled(most=3))):
             with pytest.raises(PolicyRefusal, match="quota"):
                 await cluster.apply(spec)
 

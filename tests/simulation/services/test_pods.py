@@ -46,8 +46,8 @@ async def test_a_node_must_suit_all_members(cluster: PodCluster) -> None:
 
 
 @simulated
-async def test_a_pod_moves_for_a_new_sharer_and_stays_with_its_data(cluster: PodCluster) -> None:
-    """A sharer that does not fit beside its partner moves the pod, and its volume then holds the pod there."""
+async def test_a_pod_moves_for_a_new_sidecar_and_stays_with_its_data(cluster: PodCluster) -> None:
+    """A sidecar that does not fit beside its partner moves the pod, and its volume then holds the pod there."""
     vpn, app = member("vpn", replicas=1), member("app", "vpn", replicas=1)
     await cluster.settle(vpn)
     app.task.placement.constraints.append("node.hostname==node2")
@@ -64,7 +64,7 @@ async def test_a_pod_moves_for_a_new_sharer_and_stays_with_its_data(cluster: Pod
 
 @simulated
 async def test_a_rebalance_moves_whole_pods(cluster: PodCluster) -> None:
-    """Only to nodes that suit the sharer, and only once."""
+    """Only to nodes that suit the sidecar, and only once."""
     vpn, app = member("vpn"), member("app", "vpn")
     app.task.placement.constraints.append("node.hostname!=node1")
     await cluster.set_availability("node2", NODE_AVAILABILITY_DRAIN)
@@ -113,8 +113,8 @@ def test_updates_take_one_pod_after_another(updated: str, order: str, memory_mib
 
 
 @pytest.mark.parametrize("action", [types.FAILURE_ACTION_PAUSE, types.FAILURE_ACTION_ROLLBACK])
-def test_a_broken_sharer_costs_no_start_first_pod(action: types.FailureAction.ValueType) -> None:
-    """The old pods keep running, and a rollback drops the new one. Only the sharer has a failure action."""
+def test_a_broken_sidecar_costs_no_start_first_pod(action: types.FailureAction.ValueType) -> None:
+    """The old pods keep running, and a rollback drops the new one. Only the sidecar has a failure action."""
 
     async def scenario(cluster: PodCluster) -> None:
         vpn, app = member("vpn"), member("app", "vpn")
@@ -137,7 +137,7 @@ def test_a_broken_sharer_costs_no_start_first_pod(action: types.FailureAction.Va
 
 
 @simulated
-async def test_new_limits_of_a_sharer_replace_no_pod(cluster: PodCluster) -> None:
+async def test_new_limits_of_a_sidecar_replace_no_pod(cluster: PodCluster) -> None:
     """They are sent to its running task."""
     vpn, app = member("vpn", replicas=1), member("app", "vpn", replicas=1)
     await cluster.settle(vpn, app)
@@ -149,7 +149,7 @@ async def test_new_limits_of_a_sharer_replace_no_pod(cluster: PodCluster) -> Non
 
 
 @simulated
-async def test_a_sharer_finishes_an_update_of_its_own(cluster: PodCluster) -> None:
+async def test_a_sidecar_finishes_an_update_of_its_own(cluster: PodCluster) -> None:
     """Each pod is replaced once."""
     vpn = member("vpn")
     vpn.update.order = types.UPDATE_ORDER_START_FIRST
@@ -170,8 +170,8 @@ async def test_a_sharer_finishes_an_update_of_its_own(cluster: PodCluster) -> No
 
 
 @simulated
-async def test_a_sharer_sleeps_with_its_partner(cluster: PodCluster) -> None:
-    """An idle partner leaves no sharer running, and none counts as missing."""
+async def test_a_sidecar_sleeps_with_its_partner(cluster: PodCluster) -> None:
+    """An idle partner leaves no sidecar running, and none counts as missing."""
     await cluster.settle(member("vpn"), member("app", "vpn"))
     for since_ms, count in ((1, 0), (0, 2)):
 
@@ -188,7 +188,7 @@ async def test_a_sharer_sleeps_with_its_partner(cluster: PodCluster) -> None:
 
 @simulated
 async def test_members_come_and_go(cluster: PodCluster) -> None:
-    """A service can join and leave a global pod. Without its partner, a sharer stops and says why."""
+    """A service can join and leave a global pod. Without its partner, a sidecar stops and says why."""
     vpn, app, alone = member("vpn"), member("app", "vpn"), member("app")
     for spec in (vpn, app, alone):
         getattr(spec.mode, "global").SetInParent()
@@ -219,7 +219,7 @@ def random_stack(rng: random.Random, is_global: bool) -> StackSpec:  # noqa: FBT
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 14))])
 def test_pods_converge_under_faults(seed: int) -> None:
-    """Deploys, scaling, crashes, drains, lost nodes and leader kills leave each partner with exactly its sharers."""
+    """Deploys, scaling, crashes, drains, lost nodes and leader kills leave each partner with exactly its sidecars."""
 
     async def scenario(cluster: PodCluster) -> None:
         rng, is_global = cluster.rng, seed % 4 == 3
@@ -252,7 +252,7 @@ def test_pods_converge_under_faults(seed: int) -> None:
 
 
 @simulated
-async def test_a_sharer_that_loses_its_partner_leaves_the_wait_of_its_pod(cluster: PodCluster) -> None:
+async def test_a_sidecar_that_loses_its_partner_leaves_the_wait_of_its_pod(cluster: PodCluster) -> None:
     """Otherwise the two waits would overwrite each other until the partner has stopped."""
     vpn, proxy, app, db = member("vpn"), member("proxy", "vpn"), member("app", "proxy"), member("db")
     await cluster.settle(vpn, proxy, app)

@@ -80,7 +80,7 @@ async def test_a_pod_has_one_owner(cluster: PodCluster) -> None:
 
 @simulated
 async def test_a_team_cannot_replace_the_missing_partner_of_others(cluster: PodCluster) -> None:
-    """An administrator's sharer would join whichever service has that name."""
+    """An administrator's sidecar would join whichever service has that name."""
     for name, partner in (("shop-vpn", ""), ("app", "shop-vpn")):
         await cluster.create(LOCAL, service=without_stack(name, partner))
     await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop-vpn"))

@@ -331,9 +331,9 @@ def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         def pod(count: int) -> list[ServiceSpec]:
             members = [database(replicas=count), database("side", count, volume="side"), service("plain", count)]
-            for sharer in members[1:]:
-                sharer.task.container.namespaces.network = "service:shop_db"
-                sharer.task.ClearField("networks")
+            for sidecar in members[1:]:
+                sidecar.task.container.namespaces.network = "service:shop_db"
+                sidecar.task.ClearField("networks")
             members[2].task.placement.constraints.append("node.id!=node0")
             return members
 
@@ -349,15 +349,15 @@ def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
 
 
 @pytest.mark.parametrize("partner", ["vpn", "proxy"])
-def test_a_pod_follows_the_volume_of_its_sharer(partner: str) -> None:
+def test_a_pod_follows_the_volume_of_its_sidecar(partner: str) -> None:
     """The move does not stop the other members, which have no volume. It returns when the volume's user runs again."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        sharers = [service("proxy", 1), database()]
-        for sharer, name in zip(sharers, ("vpn", partner), strict=True):
-            sharer.task.container.namespaces.network = f"service:shop_{name}"
-            sharer.task.ClearField("networks")
-        await deploy(cluster, service("vpn", 1), *sharers)
+        sidecars = [service("proxy", 1), database()]
+        for sidecar, name in zip(sidecars, ("vpn", partner), strict=True):
+            sidecar.task.container.namespaces.network = f"service:shop_{name}"
+            sidecar.task.ClearField("networks")
+        await deploy(cluster, service("vpn", 1), *sidecars)
         await transfer(cluster, MOVE, "node1")
         assert {task.id for task in tasks(cluster)}.intersection(cluster.agents[1].running())
         await cluster.converge()

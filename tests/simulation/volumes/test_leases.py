@@ -285,7 +285,7 @@ async def test_a_task_that_could_lift_its_fence_is_refused(harness: LeaseHarness
 
 @simulated
 async def test_a_pod_has_one_fence(harness: LeaseHarness) -> None:
-    """It is in the namespace of the first partner, even for the sharer of a sharer."""
+    """It is in the namespace of the first partner, even for the sidecar of a sidecar."""
     for name, partner in (("second", "first"), ("third", "second")):
         harness.users.append(new_user(name))
         harness.users[-1].task.partner_task_id = partner

@@ -268,13 +268,13 @@ class SimulatedAgent:
             self._end_pod(local, task_states.SHUTDOWN)
 
     def _end_pod(self, local: _Local, state: TaskState.ValueType) -> None:
-        """Kills the sharers of a task that has ended, as the supervisor does."""
+        """Kills the sidecars of a task that has ended, as the supervisor does."""
         assert local.pod is not None
         local.pod.ended(state)
-        for sharer in filter(None, map(self._local.get, list(local.pod.running))):
-            if sharer.work is not None:
-                sharer.work.cancel()
-            self._set_status(sharer, task_states.SHUTDOWN)
+        for sidecar in filter(None, map(self._local.get, list(local.pod.running))):
+            if sidecar.work is not None:
+                sidecar.work.cancel()
+            self._set_status(sidecar, task_states.SHUTDOWN)
 
     def _drive(self, local: _Local) -> None:
         status = TaskStatus(state=local.state, container={"pid": 1})
@@ -293,7 +293,7 @@ class SimulatedAgent:
             if local.task.desired_state > task_states.RUNNING or pod.must_stop:
                 if local.state >= task_states.STARTING:
                     await pod.wait_for_turn()
-                    await pod.stop_sharers()
+                    await pod.stop_sidecars()
                 if local.state == task_states.RUNNING and self.behaviour.stop_s:
                     await asyncio.sleep(self.behaviour.stop_s)
                 self._set_status(local, task_states.SHUTDOWN)

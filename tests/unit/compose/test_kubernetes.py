@@ -66,8 +66,8 @@ def test_each_mode_gets_its_workload(shop: KubernetesManifests) -> None:
     assert (cron["timeZone"], cron["concurrencyPolicy"]) == ("Europe/Berlin", "Replace")
     assert cron["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 3600
     pod = spec_of(shop, "Deployment", "vpn")["template"]["spec"]
-    (vpn,), (sharer,) = pod["initContainers"], pod["containers"]
-    assert (vpn["image"], sharer["resources"]) == ("vpn:1", {"limits": {"nvidia.com/gpu": 2}})
+    (vpn,), (sidecar,) = pod["initContainers"], pod["containers"]
+    assert (vpn["image"], sidecar["resources"]) == ("vpn:1", {"limits": {"nvidia.com/gpu": 2}})
     assert spec_of(shop, "Deployment", "my-db-627527")["strategy"] == {"type": "Recreate"}
     assert "replicas" not in spec_of(shop, "Deployment", "web")
     metric = spec_of(shop, "HorizontalPodAutoscaler", "web")["metrics"][0]
@@ -93,8 +93,8 @@ def test_what_is_not_translated_is_listed() -> None:
     assert translate(loaded).notes == ("left out: kept_secrets", "services.web: left out: domainname, ports.published")
 
 
-def test_a_partner_starts_before_its_sharers() -> None:
-    """Partners are sidecars in the order of their chain. The pod keeps its host port and its autoscaler's target."""
+def test_a_partner_starts_before_its_sidecars() -> None:
+    """The chain of partners becomes init containers, in order. The pod keeps its host port and its autoscaler."""
     text = """services:
       app: {image: app, network_mode: 'service:proxy'}
       proxy: {image: proxy, network_mode: 'service:vpn'}
@@ -102,8 +102,8 @@ def test_a_partner_starts_before_its_sharers() -> None:
     """
     manifests = translate(load(text))
     pod = spec_of(manifests, "Deployment", "vpn")["template"]["spec"]
-    sidecars = [(item["name"], item["restartPolicy"]) for item in pod["initContainers"]]
-    assert sidecars == [("vpn", "Always"), ("proxy", "Always")]
+    init_containers = [(item["name"], item["restartPolicy"]) for item in pod["initContainers"]]
+    assert init_containers == [("vpn", "Always"), ("proxy", "Always")]
     assert [(item["name"], item["ports"][0]["hostPort"]) for item in pod["containers"]] == [("app", 80)]
     assert spec_of(manifests, "HorizontalPodAutoscaler", "vpn")["metrics"][0]["containerResource"]["container"] == "vpn"
     assert not [note for note in manifests.notes if "left out" in note]

@@ -18,7 +18,7 @@ def pod(app: str = "", vpn: str = "") -> str:
 
 
 @pytest.mark.parametrize("deploy", ["{replicas: 3}", "{mode: global}"])
-def test_a_sharer_takes_the_mode_and_the_network_of_its_partner(deploy: str) -> None:
+def test_a_sidecar_takes_the_mode_and_the_network_of_its_partner(deploy: str) -> None:
     """It has no network of its own, its name leads to the partner, and the exported file means the same."""
     loaded = load(pod("depends_on: [vpn]", f"deploy: {deploy}"))
     app, vpn = loaded.spec.services
@@ -60,18 +60,18 @@ def test_a_contradiction_is_refused(app: str, vpn: str, expected: str) -> None:
     assert expected in "\n".join(problems(pod(app, vpn)))
 
 
-def test_a_partner_cannot_wait_for_its_sharer() -> None:
+def test_a_partner_cannot_wait_for_its_sidecar() -> None:
     """Neither would ever start."""
     assert "dependency cycle" in "".join(validation.stack(load(pod(vpn="depends_on: [app]")).spec))
 
 
 @pytest.mark.parametrize("is_chain", [False, True])
 def test_a_pod_that_is_too_large_is_refused_with_its_line(*, is_chain: bool) -> None:
-    """The limit is the manager's. The error is at the last sharer in the order of names."""
+    """The limit is the manager's. The error is at the last sidecar in the order of names."""
 
     def stack(size: int) -> str:
-        sharers = (f"  s{n}: {{image: a, network_mode: 'service:s{(n - 1) * is_chain}'}}\n" for n in range(1, size))
-        return "services:\n  s0: {image: a}\n" + "".join(sharers)
+        sidecars = (f"  s{n}: {{image: a, network_mode: 'service:s{(n - 1) * is_chain}'}}\n" for n in range(1, size))
+        return "services:\n  s0: {image: a}\n" + "".join(sidecars)
 
     assert len(load(stack(16)).spec.services) == 16
     assert "a.yml:11: services.s9.network_mode: a pod has at most 16 services" in "".join(problems(stack(17)))

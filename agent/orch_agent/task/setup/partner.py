@@ -1,4 +1,4 @@
-"""Prepares a sharer for the network namespace of its running partner."""
+"""Prepares a sidecar for the network namespace of its running partner."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NO_TUNNEL = (errno.ESRCH, errno.EBADF, errno.EBADFD)
 
 
 def join_partner(task: Task, addresses: Sequence[str], directory: Path, partner_pid: int) -> None:
-    """Gives a sharer the name servers and hosts that its partner has now, and makes the partner's tunnels last.
+    """Gives a sidecar the name servers and hosts that its partner has now, and makes the partner's tunnels last.
 
     Its own host name resolves to the pod's `addresses`.
 

@@ -52,7 +52,7 @@ def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now
 
 
 def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
-    """Gives a sharer the rollout and the canaries of its pod, so that the plan replaces as many of its tasks."""
+    """Gives a sidecar the rollout and the canaries of its pod, so that the plan replaces as many of its tasks."""
     owner = steered_service(reader, service)
     if owner.id == service.id:
         return service

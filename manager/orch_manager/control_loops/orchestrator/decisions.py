@@ -72,10 +72,10 @@ class SetMove:
 
 @dataclass(frozen=True, slots=True)
 class ReplacePod:
-    """An action that asks for a new pod on behalf of a sharer. Without a sharer, it withdraws that request."""
+    """An action that asks for a new pod on behalf of a sidecar. Without a sidecar, it withdraws that request."""
 
     task: Task
-    sharer: str
+    sidecar: str
 
 
 Action = Create | ReplacePod | SetDesired | SetHandover | SetLimits | SetMove | SetPlacement
@@ -135,8 +135,8 @@ class ServiceContext:
     resting_done: int = 0
     #: How many of them have an unfinished task of a job.
     resting_active: int = 0
-    #: During the rollout of a pod's owner, the sharers' tasks of the new version, by slot.
-    sharer_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
+    #: During the rollout of a pod's owner, the sidecars' tasks of the new version, by slot.
+    sidecar_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
     #: How many empty slots to fill at most. The next round fills more.
     most_created: int = sys.maxsize
     #: Returns how long the node with an ID has not been heard from.

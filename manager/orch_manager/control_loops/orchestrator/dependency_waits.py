@@ -10,7 +10,7 @@ from functools import partial
 
 from orch_manager.control_loops.data_safety.survey import follows_data
 from orch_manager.control_loops.data_safety.writes import wait_for_data
-from orch_manager.control_loops.orchestrator import sharers
+from orch_manager.control_loops.orchestrator import sidecars
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.releases import dependencies
@@ -100,7 +100,7 @@ class DependencyWaits:
             members[0] = edited
         if dependencies.is_abandoned(members[0]):
             return
-        found = sharers.missing_partner(transaction, members[0])
+        found = sidecars.missing_partner(transaction, members[0])
         if found is None and not waits_for_data(members[0]):  # that wait comes after the dependencies
             found = pod_obstacle(transaction, members, find)
         if found is None:

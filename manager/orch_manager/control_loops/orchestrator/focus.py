@@ -82,7 +82,7 @@ def can_focus(service: Service) -> bool:
     if is_waiting(service) or service.is_skipped or is_stopped(service) or stable_version.changes_nodes(service):
         return False
     if is_pod_release(service) and service.update_status.state in ROLLING:
-        return False  # a sharer can fail a slot whose own task is at rest
+        return False  # a sidecar can fail a slot whose own task is at rest
     return not (is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
 
 

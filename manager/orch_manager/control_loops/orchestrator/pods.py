@@ -1,10 +1,10 @@
 """Decides about the tasks of a service that shares its partner's network. See docs/decisions/0089-pods.md.
 
-A sharer, such as a sidecar, lives in the network namespace of one task of its partner. So it can neither choose its
+A sidecar lives in the network namespace of one task of its partner. So it can neither choose its
 node nor outlive that task, and it follows the partner instead of the rules in `slots`.
 
-- Each live task of the partner has one task of the sharer. That decides the sharer's slots, drains and node failures.
-- A sharer that fails is replaced on its own, beside the same partner, as its restart policy says.
+- Each live task of the partner has one task of the sidecar. That decides the sidecar's slots, drains and node failures.
+- A sidecar that fails is replaced on its own, beside the same partner, as its restart policy says.
 - It gets the revision that belongs with its partner's task. The owner's rollout replaces the pods.
 - Only new limits and constraints roll on their own. A task that cannot take them in place, or needs another node, asks
   for a new pod. The owner's task is then replaced as in a drain.
@@ -41,7 +41,7 @@ from orch_proto.objects_pb2 import Task
 
 
 def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
-    """Returns the actions that make a sharer follow `partners`, which are all the tasks of its partner."""
+    """Returns the actions that make a sidecar follow `partners`, which are all the tasks of its partner."""
     service = context.service
     slots = _own_slots(context)
     live_partners = {partner.id: partner for partner in partners if is_open(partner)}
@@ -75,7 +75,7 @@ def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
 
 
 def _own_slots(context: ServiceContext) -> Slots:
-    """Returns the slots of a sharer. A new pod gets its latest revision, unless its own rollout is paused."""
+    """Returns the slots of a sidecar. A new pod gets its latest revision, unless its own rollout is paused."""
     service = copy_of(context.service)
     if service.rolls_with_pod or service.update_status.state not in PAUSED:
         service.ClearField("update_status")
@@ -139,7 +139,7 @@ def decide_update(
     decisions, change = Decisions(), None
     if has_own_rollout:
         decisions, change = rolling_update.decide(context)
-    # Changes in place stand. Where the update would replace a task, the sharer asks for a new pod instead.
+    # Changes in place stand. Where the update would replace a task, the sidecar asks for a new pod instead.
     due = decisions.filled_slots()
     decisions.actions = [action for action in decisions.actions if isinstance(action, SetLimits | SetPlacement)]
 
@@ -149,7 +149,7 @@ def decide_update(
     may_update = has_own_rollout and context.service.update_status.state not in PAUSED
     for task in context.tasks:
         owner = owners.get(task.id)
-        if owner is None or owner.replaced_for not in ("", name):  # the request of another sharer stands
+        if owner is None or owner.replaced_for not in ("", name):  # the request of another sidecar stands
             continue
         has_asked = owner.replaced_for == name
         has_its_turn = has_asked or slot_of(task) in due

@@ -13,7 +13,7 @@ from orch_manager.control_loops.orchestrator import (
     jobs,
     rebalance_moves,
     rolling_update,
-    sharers,
+    sidecars,
     slots,
     standalone,
     stopped,
@@ -44,7 +44,7 @@ _START_CHECK_MS: Final = 1000
 def reconcile(turn: Turn) -> None:
     """Brings a service's tasks closer to its spec, and judges the result."""
     _forget_routes(turn)
-    sharers.follow_stop(turn.transaction, turn.service)
+    sidecars.follow_stop(turn.transaction, turn.service)
     service = turn.service
     if service.wait.reason == WAIT_REASON_START and not is_stopped(service):
         turn.wake_at(turn.transaction.now_unix_ms + _START_CHECK_MS)
@@ -89,7 +89,7 @@ def _reconcile_replicated(turn: Turn) -> None:
 
 
 def _pod_context(turn: Turn) -> ServiceContext:
-    return sharers.with_sharer_tasks(turn.transaction, turn.context())
+    return sidecars.with_sidecar_tasks(turn.transaction, turn.context())
 
 
 def _reconcile_global(turn: Turn) -> None:
@@ -97,11 +97,11 @@ def _reconcile_global(turn: Turn) -> None:
     _reconcile_replicated(turn)  # its slots are its nodes
 
 
-def _reconcile_sharer(turn: Turn) -> None:
-    sharers.follow_count(turn.transaction, turn.service)
-    sharers.follow_rollout(turn.transaction, turn.context())
-    if _change_tasks(turn, sharers.decide(turn.transaction, turn.context())) and not is_waiting(turn.service):
-        _advance_update(turn, *sharers.decide_update(turn.transaction, turn.context()))
+def _reconcile_sidecar(turn: Turn) -> None:
+    sidecars.follow_count(turn.transaction, turn.service)
+    sidecars.follow_rollout(turn.transaction, turn.context())
+    if _change_tasks(turn, sidecars.decide(turn.transaction, turn.context())) and not is_waiting(turn.service):
+        _advance_update(turn, *sidecars.decide_update(turn.transaction, turn.context()))
 
 
 def _reconcile_job(turn: Turn) -> None:
@@ -167,7 +167,7 @@ def _reconcile_container(turn: Turn) -> None:
 _RECONCILERS: Final[Mapping[Workload, Callable[[Turn], None]]] = {
     Workload.REPLICATED: _reconcile_replicated,
     Workload.GLOBAL: _reconcile_global,
-    Workload.SHARER: _reconcile_sharer,
+    Workload.SIDECAR: _reconcile_sidecar,
     Workload.JOB: _reconcile_job,
     Workload.SCHEDULED_JOB: _reconcile_scheduled_job,
     Workload.CONTAINER: _reconcile_container,

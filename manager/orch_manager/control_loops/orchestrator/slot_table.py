@@ -115,7 +115,7 @@ class Slots:
 
     def first_batch(self, tasks: Iterable[Task]) -> FirstBatch:
         """Returns the new revision's serving replicas among some of the tasks."""
-        return FirstBatch(self.service, tasks, self.context.sharer_tasks, self.context.heartbeats)
+        return FirstBatch(self.service, tasks, self.context.sidecar_tasks, self.context.heartbeats)
 
     def is_stable(self, slot: Slot) -> bool:
         """Returns whether a held rollout leaves a slot to the stable revision."""

@@ -315,7 +315,7 @@ def _gives_way(slots: Slots, task: Task) -> bool:
     if not _is_paused(slots) or not belongs_to(task, service):
         return False
     attempts = [each for each in slots.all[slot] if belongs_to(each, service)]
-    attempts += slots.context.sharer_tasks.get(slot, ())
+    attempts += slots.context.sidecar_tasks.get(slot, ())
     has_crashed = any(has_crashed_unchecked(each, service) for each in attempts)
     if task.status.state != task_states.RUNNING:
         return has_crashed

@@ -56,4 +56,4 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
 
 
 def _has_passed(context: ServiceContext) -> bool:
-    return FirstBatch(context.service, context.tasks, context.sharer_tasks, context.heartbeats).has_passed()
+    return FirstBatch(context.service, context.tasks, context.sidecar_tasks, context.heartbeats).has_passed()

@@ -179,8 +179,8 @@ def _measure_slot(
     if attempts and is_starting:
         since_ms = max(_first_attempt_ms(context, attempts), context.leader_since_ms)
         is_overdue = not waits_until(since_ms + progress_deadline_ms(config), context, decisions)
-    # The failure of a sharer fails the slot of its pod.
-    members = [*attempts, *context.sharer_tasks.get(slot, ())] if attempts else []
+    # The failure of a sidecar fails the slot of its pod.
+    members = [*attempts, *context.sidecar_tasks.get(slot, ())] if attempts else []
     failures = [task for task in members if _failed_in_update(task, config, context.service)]
     has_failed = is_overdue or bool(failures)
 

@@ -15,7 +15,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetMove,
 )
-from orch_manager.releases.pods import added_sharers, as_given_up, rollback_obstacle, rollout_members
+from orch_manager.releases.pods import added_sidecars, as_given_up, rollback_obstacle, rollout_members
 from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volumes
 from orch_manager.releases.rollback import with_automatic_rollback
 from orch_manager.releases.stack_outcomes import set_outcome
@@ -44,7 +44,7 @@ def apply(transaction: Transaction, service: Service, action: Action, ids: IdSou
         if isinstance(action, SetMove):
             task.move.CopyFrom(action.move)
         elif isinstance(action, ReplacePod):
-            task.replaced_for = action.sharer
+            task.replaced_for = action.sidecar
         else:
             task.spec.placement.CopyFrom(service.spec.task.placement)
         transaction.stage(task)
@@ -149,10 +149,10 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         message = f"update paused: {change.failure}; {obstacle}"
         change = rolling_update.SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, message)
     if change.roll_back:
-        for sharer in added_sharers(transaction, current):
-            transaction.stage(as_given_up(sharer))
-        for sharer in filter(has_fallback, members[1:]):
-            transaction.stage(with_automatic_rollback(transaction, sharer, change.message, transaction.now_unix_ms))
+        for sidecar in added_sidecars(transaction, current):
+            transaction.stage(as_given_up(sidecar))
+        for sidecar in filter(has_fallback, members[1:]):
+            transaction.stage(with_automatic_rollback(transaction, sidecar, change.message, transaction.now_unix_ms))
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
         stack = transaction.get(Stack, service.stack_id)
         if stack is not None and not service.is_retiring:  # a retiring service is not part of the current version

@@ -31,7 +31,7 @@ class Movable:
     """The tasks of one service that may move.
 
     Args:
-        pod: one task of the service, and one of each of its sharers.
+        pod: one task of the service, and one of each of its sidecars.
     """
 
     def __init__(self, pod: Sequence[Task]) -> None:

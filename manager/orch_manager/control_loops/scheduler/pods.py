@@ -22,27 +22,27 @@ from orch_model.services.standalone_runs import node_pin
 from orch_proto.objects_pb2 import Service, Task
 
 
-def _vetoes(sharer: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
-    """Yields each node that a sharer cannot use, whatever room it has, with the reason."""
-    requirements = Requirements.from_task(sharer)
-    affinities = Affinities(sharer, nodes)
-    needs = affinities.for_task(sharer).needs
+def _vetoes(sidecar: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
+    """Yields each node that a sidecar cannot use, whatever room it has, with the reason."""
+    requirements = Requirements.from_task(sidecar)
+    affinities = Affinities(sidecar, nodes)
+    needs = affinities.for_task(sidecar).needs
     checks = [check for name, check in FILTERS if name not in ("ready", "resource", "pod")]
     blocked = affinities.blocked if needs else affinities.unfit
     for node_id, info in nodes.infos.items():
         reasons = [check(requirements, info) for check in checks]
         reasons += [f"no data of volume {volume}" for volume, holders in needs if node_id not in holders]
         if reason := next(filter(None, reasons), blocked.get(node_id)):
-            yield node_id, f"{reason} for {sharer.service_name}"
+            yield node_id, f"{reason} for {sidecar.service_name}"
 
 
 def as_one_task(pod: Sequence[Task]) -> Task:
     """Returns a copy of a pod's first task that reserves what all of them do."""
     whole = copy_of(pod[0])
     reserved = whole.spec.resources.reservations
-    for sharer in pod[1:]:
-        reserved.generic.extend(sharer.spec.resources.reservations.generic)
-        whole.spec.container.device_requests.extend(sharer.spec.container.device_requests)
+    for sidecar in pod[1:]:
+        reserved.generic.extend(sidecar.spec.resources.reservations.generic)
+        whole.spec.container.device_requests.extend(sidecar.spec.container.device_requests)
     reserved.nano_cpus = min(sum(task.spec.resources.reservations.nano_cpus for task in pod), 2**63 - 1)
     reserved.memory_bytes = min(sum(task.spec.resources.reservations.memory_bytes for task in pod), 2**63 - 1)
     return whole
@@ -50,12 +50,12 @@ def as_one_task(pod: Sequence[Task]) -> Task:
 
 def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
     """Returns a placement of a pod's first task on a node that suits all its tasks. It reserves nothing."""
-    for sharer in pod[1:]:
-        if Affinities(sharer, nodes).for_task(sharer).lost:
-            return _place_as(pod[0], sharer, nodes, now_ms)  # which explains the wait
+    for sidecar in pod[1:]:
+        if Affinities(sidecar, nodes).for_task(sidecar).lost:
+            return _place_as(pod[0], sidecar, nodes, now_ms)  # which explains the wait
     whole = as_one_task(pod)
     whole.id = f"+{whole.id[1:]}"  # as long as the real one, which a hostname template may use
-    vetoes = dict(veto for sharer in pod[1:] for veto in _vetoes(sharer, nodes))
+    vetoes = dict(veto for sidecar in pod[1:] for veto in _vetoes(sidecar, nodes))
     for node_id, reason in vetoes.items():
         nodes.infos[node_id].veto = reason
     try:
@@ -125,15 +125,15 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
     missing = "" if has_owner else "its partner"
     live = {task.service_name: task for task in (owner, *others) if task_states.should_run(task)}
     members = {owner.service_name: owner}
-    for sharer in running_members(reader, service)[1:]:
-        name = sharer.spec.annotations.name
-        task = live.get(name) or _stand_in(sharer, members, now_ms)
+    for sidecar in running_members(reader, service)[1:]:
+        name = sidecar.spec.annotations.name
+        task = live.get(name) or _stand_in(sidecar, members, now_ms)
         if task is None:
             continue
         pod.append(task)
         members[name] = task
-        waits = is_waiting(sharer) and task.spec.pod_version == sharer.spec.task.pod_version
-        is_held = sharer.pending_delete or waits or sharer.fault or partner_of(task.spec) not in live
+        waits = is_waiting(sidecar) and task.spec.pod_version == sidecar.spec.task.pod_version
+        is_held = sidecar.pending_delete or waits or sidecar.fault or partner_of(task.spec) not in live
         lags_behind = owner.id in pending and task.id not in pending
         if lags_behind and not is_held:  # one that is held back joins the pod later
             missing = name
@@ -157,20 +157,20 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
     return [placement for placement in placements if placement.task.id in pending]
 
 
-def _stand_in(sharer: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
-    """Returns the task that a sharer will get in a pod, if any. The node must suit one that starts later too."""
-    partner = members.get(partner_of(sharer.spec.task)) or members.get(partner_of(sharer.previous.spec.task))
-    if partner is None or sharer.pending_delete:
+def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
+    """Returns the task that a sidecar will get in a pod, if any. The node must suit one that starts later too."""
+    partner = members.get(partner_of(sidecar.spec.task)) or members.get(partner_of(sidecar.previous.spec.task))
+    if partner is None or sidecar.pending_delete:
         return None
-    revision = revision_beside(partner, sharer)
+    revision = revision_beside(partner, sidecar)
     if revision is None:
         return None
-    service = sharer if revision is sharer else without_new_revision(sharer)
-    return task_states.new_task(service, slot_of(partner), task_id=sharer.id, now_ms=now_ms)
+    service = sidecar if revision is sidecar else without_new_revision(sidecar)
+    return task_states.new_task(service, slot_of(partner), task_id=sidecar.id, now_ms=now_ms)
 
 
 def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
-    """Places a sharer on the node that its pod has. If only another node would do, it asks for a new pod."""
+    """Places a sidecar on the node that its pod has. If only another node would do, it asks for a new pod."""
     placement = _place_on(task, pod[0].node_id, nodes, now_ms)
     if placement.node_id or placement.awaits_stop or not task.slot:
         return placement

@@ -27,7 +27,7 @@ services:
     stop_signal: KILL
     deploy: *deploy
     x-orch: {routes: [{host: pod.internal, port: 80}]}
-  sharer:
+  sidecar:
     image: test:1
     command: [httpd, -f, -p, "80"]
     stop_signal: KILL

@@ -147,7 +147,7 @@ POD = """
 x-common: &common {{image: test:1, stop_grace_period: 0s}}
 services:
   owner: {{<<: *common, command: "nc -ll -p 7 -e cat", {settings}}}
-  sharer:
+  sidecar:
     <<: *common
     network_mode: service:owner
     command: [sh, -c, "httpd -f -h /etc -p $$(hostname -i):80"]
@@ -157,10 +157,10 @@ services:
 
 
 def test_a_pod_is_no_way_into_a_privileged_task(clean: Playground) -> None:
-    """A sharer is checked and reached in its partner's network, so the partner has only what the team may have."""
+    """A sidecar is checked and reached in its partner's network, so the partner has only what the team may have."""
     with clean.team("peas"):
         clean.deploy("peas", POD.format(settings=""))
-        with forwarding(clean, "peas_sharer", "0:7", env=clean.user("podder", "--team=peas")) as (echo,):
+        with forwarding(clean, "peas_sidecar", "0:7", env=clean.user("podder", "--team=peas")) as (echo,):
             assert exchange(dial(echo), b"hello") == b"hello"
         socket = "volumes: ['/var/run/docker.sock:/var/run/docker.sock'], x-orch: {docker_api: admin}"
         for settings in ("privileged: true", socket):
@@ -168,7 +168,7 @@ def test_a_pod_is_no_way_into_a_privileged_task(clean: Playground) -> None:
             assert "exceeds what team peas may use" in refused.stderr
 
 
-def test_a_sharer_that_binds_its_host_name_is_reached_from_outside(clean: Playground) -> None:
+def test_a_sidecar_that_binds_its_host_name_is_reached_from_outside(clean: Playground) -> None:
     """The name resolves to the pod's address."""
     clean.deploy("pod", POD.format(settings="") + "  client: *common\n")
     assert clean.orch("exec", "pod_client", "wget", "-qO-", "http://owner/hostname").stdout

@@ -75,7 +75,7 @@ def test_a_server_at_its_host_name_is_reachable(lab: Lab) -> None:
         "plain": server | placed_on(1) | {"networks": ["back", "front"], "hostname": "chosen"},
         "inner": server | placed_on(1) | {"networks": ["local", "back"]},
         "pod": idle | placed_on(1) | {"networks": ["back", "front"]},
-        "sharer": server | {"network_mode": "service:pod"},
+        "sidecar": server | {"network_mode": "service:pod"},
     }
     ports = {"plain": 8181, "inner": 8182, "pod": 8183}
     for name, port in ports.items():

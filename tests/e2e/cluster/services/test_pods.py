@@ -1,4 +1,4 @@
-"""A sharer's traffic takes its partner's tunnel or goes nowhere, with real tun devices."""
+"""A sidecar's traffic takes its partner's tunnel or goes nowhere, with real tun devices."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ class Pod:
     def leaks(self) -> int:
         return self.received().count("leak")
 
-    def wait_for_new_sharer(self) -> None:
-        """Waits until another task of the sharer runs, and the outside can hear it."""
+    def wait_for_new_sidecar(self) -> None:
+        """Waits until another task of the sidecar runs, and the outside can hear it."""
         wait_for(lambda: [task for task in self.playground.running("pod_app") if task.id != self.app.id], "a task", 60)
         (self.vpn,), (self.app,) = (self.playground.wait_running(name, 1) for name in ("pod_vpn", "pod_app"))
         assert self.app.partner_task_id == self.vpn.id
@@ -74,7 +74,7 @@ def pod(clean: Playground, tmp_path: Path) -> Pod:
     clean.orch("image", "build", "--tag", "tunnel:1", str(tmp_path))
     clean.deploy("pod", STACK)
     deployed = Pod(clean)
-    deployed.wait_for_new_sharer()
+    deployed.wait_for_new_sidecar()
     return deployed
 
 
@@ -84,24 +84,24 @@ def test_nothing_leaks_when_orch_ends_the_partner(pod: Pod) -> None:
     assert "search tunnel.test" in orch("exec", "pod_app", "cat", "/etc/resolv.conf").stdout
     for text in (STACK.replace("V=1", "V=2"), STACK.replace("V=1", "V=2").replace("A=1", "A=2")):
         pod.playground.deploy("pod", text)
-        pod.wait_for_new_sharer()
+        pod.wait_for_new_sidecar()
     orch("exec", "pod_vpn", "rm", "/up", ok=False)
-    pod.wait_for_new_sharer()
+    pod.wait_for_new_sidecar()
     orch("kill", pod.vpn.id)
-    pod.wait_for_new_sharer()
+    pod.wait_for_new_sidecar()
     pod.playground.kill("orchd")
     pod.playground.recover()
     partner = pod.vpn.id
     orch("kill", pod.app.id)
-    pod.wait_for_new_sharer()
-    assert pod.vpn.id == partner, "neither a restart of orchd nor a sharer's failure replaces the partner"
+    pod.wait_for_new_sidecar()
+    assert pod.vpn.id == partner, "neither a restart of orchd nor a sidecar's failure replaces the partner"
     orch("service", "rm", "pod_vpn")
-    wait_for(lambda: not pod.playground.running("pod_app"), "the sharer to stop")
+    wait_for(lambda: not pod.playground.running("pod_app"), "the sidecar to stop")
     assert pod.leaks() == 0
 
 
 @pytest.mark.parametrize("absent", ["nothing", "orchd", "manager"])
-def test_a_crash_of_the_partner_kills_the_sharer(pod: Pod, absent: str) -> None:
+def test_a_crash_of_the_partner_kills_the_sidecar(pod: Pod, absent: str) -> None:
     """The node does that alone. It then starts both again, also without a leader. Nothing leaks meanwhile."""
     playground, old = pod.playground, pod.app.id
     vpn, app = task_processes([pod.vpn, pod.app]).values()
@@ -111,34 +111,34 @@ def test_a_crash_of_the_partner_kills_the_sharer(pod: Pod, absent: str) -> None:
         playground.freeze(1, absent)
     try:
         vpn.kill()
-        wait_for(lambda: not app.is_alive(), "the sharer to die")
+        wait_for(lambda: not app.is_alive(), "the sidecar to die")
         if absent == "manager":
             wait_for(lambda: f"replaced_offline: old={old}" in playground.log_tail(400), "the node to act", 60)
     finally:
         if absent != "nothing":
             playground.thaw(1, absent)
-    pod.wait_for_new_sharer()
+    pod.wait_for_new_sidecar()
     assert (pod.app.replaces == old) == (absent == "manager")
     assert [task.status.state for task in playground.tasks("pod_app") if task.id == old] == [TASK_STATE_SHUTDOWN]
     assert pod.leaks() == 0
 
 
-def test_a_new_supervisor_kills_the_sharers_of_a_dead_partner(pod: Pod) -> None:
-    """Until then, the sharer runs, but the tunnel's routes still swallow its traffic."""
+def test_a_new_supervisor_kills_the_sidecars_of_a_dead_partner(pod: Pod) -> None:
+    """Until then, the sidecar runs, but the tunnel's routes still swallow its traffic."""
     vpn, app = task_processes([pod.vpn, pod.app]).values()
     assert vpn is not None
     assert app is not None
     pod.playground.freeze(1, "supervisor")
     vpn.kill()
     pod.playground.kill("supervisor")
-    wait_for(lambda: not app.is_alive(), "the sharer to die")
-    pod.wait_for_new_sharer()
+    wait_for(lambda: not app.is_alive(), "the sidecar to die")
+    pod.wait_for_new_sidecar()
     assert pod.leaks() == 0
 
 
 def test_a_pod_survives_a_reboot(pod: Pod) -> None:
-    """After a power loss, the sharer again waits for the tunnel."""
+    """After a power loss, the sidecar again waits for the tunnel."""
     pod.playground.power_off(1)
     pod.playground.start(1)
-    pod.wait_for_new_sharer()
+    pod.wait_for_new_sidecar()
     assert pod.leaks() == 0

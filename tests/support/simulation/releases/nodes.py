@@ -285,7 +285,7 @@ class ProgramNode(SimulatedAgent):
             self._set_status(local, task_states.RUNNING)
             await _until(local, lambda: False)
         await pod.wait_for_turn()
-        await pod.stop_sharers()
+        await pod.stop_sidecars()
         await asyncio.sleep(_STEP_S)
 
 

@@ -1,4 +1,4 @@
-"""What a sharer needs from its partner before it starts."""
+"""What a sidecar needs from its partner before it starts."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from support.agent.scripted import TaskHarness, make_harness, play
 
 
 def _interrupted_start(directory: Path) -> tuple[PodLink, TaskHarness]:
-    """Returns a partner and its sharer as an agent adopts them whose predecessor died while it started the sharer."""
+    """Returns a partner and its sidecar as an agent adopts them whose predecessor died while it started the sidecar."""
     pods, starting = PodLinks(), TaskStatus(state=TASK_STATE_STARTING)
     link = PodLink.of(Task(id="vpn", desired_state=TASK_STATE_RUNNING), starting, pods, has_container=True)
-    sharer = Task(id="app", desired_state=TASK_STATE_RUNNING, partner_task_id="vpn")
-    TaskRecords(directory).write_task(sharer, TaskDependencies())
-    return link, make_harness(directory, record=TaskRecord(sharer, starting, TaskDependencies()), pods=pods)
+    sidecar = Task(id="app", desired_state=TASK_STATE_RUNNING, partner_task_id="vpn")
+    TaskRecords(directory).write_task(sidecar, TaskDependencies())
+    return link, make_harness(directory, record=TaskRecord(sidecar, starting, TaskDependencies()), pods=pods)
 
 
 def test_an_interrupted_start_waits_for_the_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restarted agent starts no sharer without its partner's name servers and lasting tunnels."""
+    """A restarted agent starts no sidecar without its partner's name servers and lasting tunnels."""
     joined = []
     monkeypatch.setattr(controller, "join_partner", lambda *arguments: joined.append(arguments[-1]))
 
@@ -48,8 +48,8 @@ def test_an_interrupted_start_waits_for_the_partner(tmp_path: Path, monkeypatch:
     play(scenario)
 
 
-def test_a_sharer_does_not_start_beside_a_stopping_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The partner may become unhealthy, and lose its tunnel, during the last steps before the sharer's start."""
+def test_a_sidecar_does_not_start_beside_a_stopping_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The partner may become unhealthy, and lose its tunnel, during the last steps before the sidecar's start."""
 
     async def scenario() -> None:
         link, harness = _interrupted_start(tmp_path)
@@ -70,7 +70,7 @@ def test_a_sharer_does_not_start_beside_a_stopping_partner(tmp_path: Path, monke
 
 @pytest.mark.needs("root")
 @pytest.mark.skipif(not os.access("/dev/net/tun", os.R_OK), reason="it needs /dev/net/tun")
-def test_a_sharer_does_not_start_beside_a_tunnel_that_would_vanish(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sidecar_does_not_start_beside_a_tunnel_that_would_vanish(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sandbox may deny the call. A descriptor without a device is no tunnel."""
 
     def deny(_pidfd: int, _number: int) -> int:

@@ -42,7 +42,7 @@ def _page(snapshot: Snapshot) -> Any:
 
 
 def test_the_members_of_a_pod_name_each_other() -> None:
-    """Otherwise nothing says why a sharer has its nodes and its count."""
+    """Otherwise nothing says why a sidecar has its nodes and its count."""
     snapshot = _snapshot(_service("web"), _service("side", "web"))
     assert "beside each task of web" in _steps(snapshot, "side")
     assert "together with side" in _steps(snapshot, "web")
@@ -51,14 +51,14 @@ def test_the_members_of_a_pod_name_each_other() -> None:
     assert [reason for _, _, reason in facts] == ["from 1 to 2, with its partner web"]
 
 
-def test_a_sharer_that_stops_with_its_partner_says_so() -> None:
-    """The event is more than a detail, because the sharer's own history has no other cause for it."""
+def test_a_sidecar_that_stops_with_its_partner_says_so() -> None:
+    """The event is more than a detail, because the sidecar's own history has no other cause for it."""
     old, new = _task("side"), _task("side", partner_task_id="p")
     new.desired_state, new.status.message = types.TASK_STATE_SHUTDOWN, "it follows its partner web"
     assert [reason for level, _, reason in _task_facts(old, new) if level] == ["it follows its partner web"]
 
 
-def test_a_sharer_without_its_partner_is_a_problem_at_once() -> None:
+def test_a_sidecar_without_its_partner_is_a_problem_at_once() -> None:
     """Waiting does not bring the partner back."""
     side = _service("side", "web")
     side.wait.message, side.wait.since_unix_ms = "waits for its partner web, which was removed", 1

@@ -134,12 +134,12 @@ def test_the_health_check_of_a_starved_service_is_the_same_story() -> None:
     assert ("CPU limit" in problem.cause, problem.caused_by, others[0].caused_by) == (True, "", problem.key)
 
 
-def test_a_sharer_is_not_blamed_for_the_rollback_of_its_pod() -> None:
+def test_a_sidecar_is_not_blamed_for_the_rollback_of_its_pod() -> None:
     snapshot = healthy()
-    sharer = snapshot.services["s"]
-    sharer.rolls_with_pod = True
-    sharer.spec.task.container.namespaces.network = "service:proxy"
-    assert rolled_back(snapshot, sharer, None).cause == "the new version of its pod with proxy failed"
+    sidecar = snapshot.services["s"]
+    sidecar.rolls_with_pod = True
+    sidecar.spec.task.container.namespaces.network = "service:proxy"
+    assert rolled_back(snapshot, sidecar, None).cause == "the new version of its pod with proxy failed"
 
 
 def test_a_recent_update_is_not_blamed_for_the_outage_of_a_database() -> None:

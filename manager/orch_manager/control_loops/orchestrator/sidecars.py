@@ -25,11 +25,11 @@ from orch_model.services.revisions import belongs_to, is_waiting
 from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
 
-class SharerIndex:
-    """The sharers of each service, which need a decision whenever it or one of its tasks changes."""
+class SidecarIndex:
+    """The sidecars of each service, which need a decision whenever it or one of its tasks changes."""
 
     def __init__(self) -> None:
-        #: By the name of a partner, the names of its sharers by ID.
+        #: By the name of a partner, the names of its sidecars by ID.
         self._by_partner: dict[str, dict[str, str]] = {}
 
     def observe(self, old: Service | None, new: Service | None) -> None:
@@ -47,9 +47,9 @@ class SharerIndex:
         """Yields the IDs of the services that share a service's network, directly or through others."""
         names = [name]
         for each in names:
-            for service_id, sharer in self._by_partner.get(each, {}).items():
-                if sharer not in names:
-                    names.append(sharer)
+            for service_id, sidecar in self._by_partner.get(each, {}).items():
+                if sidecar not in names:
+                    names.append(sidecar)
                     yield service_id
 
 
@@ -58,7 +58,7 @@ def _partner_names(service: Service) -> set[str]:
 
 
 def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
-    """Returns what a sharer waits for if its partner is gone, or has returned to a version without it."""
+    """Returns what a sidecar waits for if its partner is gone, or has returned to a version without it."""
     name = partner_of(service.spec.task)
     partner = partner_service(reader, service.spec)
     if not name:
@@ -84,7 +84,7 @@ def follow_stop(transaction: Transaction, service: Service) -> None:
 
 
 def follow_count(transaction: Transaction, service: Service) -> None:
-    """Gives a sharer the number of tasks that its partner has."""
+    """Gives a sidecar the number of tasks that its partner has."""
     edited = copy_of(service)
     partner = partner_service(transaction, service.spec)
     if missing := missing_partner(transaction, service):
@@ -101,7 +101,7 @@ def follow_count(transaction: Transaction, service: Service) -> None:
 
 
 def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
-    """Shows the rollout of its pod on a sharer. If the sharer has been restarted, it restarts the pod first."""
+    """Shows the rollout of its pod on a sidecar. If the sidecar has been restarted, it restarts the pod first."""
     service = context.service
     owner = rollout_members(transaction, service)[0]
     waits_alone = is_waiting(service) and not is_waiting(owner)
@@ -120,16 +120,16 @@ def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
         transaction.stage(edited)
 
 
-def with_sharer_tasks(reader: StoreReader, context: ServiceContext) -> ServiceContext:
+def with_sidecar_tasks(reader: StoreReader, context: ServiceContext) -> ServiceContext:
     """Adds what the rollout of a pod's owner needs to know about the other members."""
     if context.service.update_status.state not in UNFINISHED:
         return context
     by_slot: dict[Slot, list[Task]] = {}
-    for sharer in rollout_members(reader, context.service)[1:]:
-        for task in reader.find(Task, service_id=sharer.id):
-            if belongs_to(task, sharer):
+    for sidecar in rollout_members(reader, context.service)[1:]:
+        for task in reader.find(Task, service_id=sidecar.id):
+            if belongs_to(task, sidecar):
                 by_slot.setdefault(slot_of(task), []).append(task)
-    return replace(context, sharer_tasks=by_slot) if by_slot else context
+    return replace(context, sidecar_tasks=by_slot) if by_slot else context
 
 
 def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
