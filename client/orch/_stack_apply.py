@@ -87,7 +87,7 @@ async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[
     if names and await connection.team():
         return []
     return [
-        Grant(service=name, privilege=PRIVILEGED, is_new=True, amounts_to_root=True, needs_confirmation=True)
+        Grant(service=name, privilege=PRIVILEGED, is_new=True, is_root_equivalent=True, needs_confirmation=True)
         for name in names
     ]
 
@@ -98,7 +98,7 @@ async def apply_confirmed(
     deadline_s: float,
     confirm: Callable[[Sequence[Grant]], bool] | None,
 ) -> ApplyStackResponse:
-    """Applies a stack. If it has new privileges that amount to root, `confirm` is asked first."""
+    """Applies a stack. If it has new root-equivalent privileges, `confirm` is asked first."""
     request.confirm_grants = confirm is not None
     response = await _apply(connection, request, deadline_s)
     risky = [grant for grant in response.grants if grant.needs_confirmation]

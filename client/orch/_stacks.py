@@ -123,7 +123,7 @@ class Stacks(Objects[Stack]):
             timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
                 most 30 s), in seconds. Builds have no time limit, and their time does not count.
             on_build: receives the progress of builds, as in `Images.build_and_deliver`.
-            confirm: decides whether new privileges that amount to root on a node are granted. It is called only if
+            confirm: decides whether new root-equivalent privileges on a node are granted. It is called only if
                 there are any: before privileged builds run, and before the services change. Without it, an
                 administrator's deploy grants them.
             if_version: raise `OutOfDate` unless the stack is at this version. With 0, it must not exist.

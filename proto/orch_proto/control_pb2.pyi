@@ -349,27 +349,27 @@ class Grant(_message.Message):
     SERVICE_FIELD_NUMBER: _builtins.int
     PRIVILEGE_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
-    AMOUNTS_TO_ROOT_FIELD_NUMBER: _builtins.int
+    IS_ROOT_EQUIVALENT_FIELD_NUMBER: _builtins.int
     NEEDS_CONFIRMATION_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     privilege: _builtins.str
     is_new: _builtins.bool
     """The stored service does not have it."""
-    amounts_to_root: _builtins.bool
+    is_root_equivalent: _builtins.bool
     needs_confirmation: _builtins.bool
-    """It is new and amounts to root."""
+    """It is new and root-equivalent."""
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         privilege: _builtins.str = ...,
         is_new: _builtins.bool = ...,
-        amounts_to_root: _builtins.bool = ...,
+        is_root_equivalent: _builtins.bool = ...,
         needs_confirmation: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amounts_to_root", b"amounts_to_root", "is_new", b"is_new", "needs_confirmation", b"needs_confirmation", "privilege", b"privilege", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_new", b"is_new", "is_root_equivalent", b"is_root_equivalent", "needs_confirmation", b"needs_confirmation", "privilege", b"privilege", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

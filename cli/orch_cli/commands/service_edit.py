@@ -16,7 +16,7 @@ from orch_cli.output.plan import grant_lines
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
 from orch_model.access.privileges import required_by_container
-from orch_model.access.risks import ORDINARY_PRIVILEGES, amounts_to_root
+from orch_model.access.risks import ORDINARY_PRIVILEGES, is_root_equivalent
 from orch_proto.control_pb2 import Grant
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -109,7 +109,7 @@ def _print_grants(service: Service, before: Sequence[str]) -> None:
         if item not in (*before, *ORDINARY_PRIVILEGES)
     ]
     name = service.spec.annotations.name
-    grants = [Grant(service=name, privilege=item, amounts_to_root=amounts_to_root(item)) for item in added]
+    grants = [Grant(service=name, privilege=item, is_root_equivalent=is_root_equivalent(item)) for item in added]
     if grants and not service.team:
         note("\n".join(["Granted:", *grant_lines(grants)]))
 

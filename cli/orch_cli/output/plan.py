@@ -71,7 +71,7 @@ def grant_lines(grants: Iterable[Grant]) -> list[str]:
     """Returns a line for each service that lists its grants."""
     by_service: dict[str, list[str]] = {}
     for grant in grants:
-        warning = " (root on the node)" if grant.amounts_to_root else ""
+        warning = " (root on the node)" if grant.is_root_equivalent else ""
         by_service.setdefault(grant.service, []).append(grant.privilege + warning)
     return [f"  {service}: {', '.join(privileges)}" for service, privileges in sorted(by_service.items())]
 

@@ -71,15 +71,15 @@ def is_safe_for_team(privilege: str) -> bool:
     """Returns whether a privilege in normal form is known to keep a team's members away from other owners' objects."""
     kind, path = split_path(privilege)
     if kind == DEVICE:
-        return not amounts_to_root(privilege)
+        return not is_root_equivalent(privilege)
     if not path:
         return privilege in _SAFE | _SAFE_CAPABILITIES
     if kind == BIND_READ_ONLY and path in _PUBLIC_PATHS:
         return True
-    return not amounts_to_root(BIND + path) and path not in _COMMON_PATHS
+    return not is_root_equivalent(BIND + path) and path not in _COMMON_PATHS
 
 
-def amounts_to_root(privilege: str) -> bool:
+def is_root_equivalent(privilege: str) -> bool:
     """Returns whether a task could take over its node with a privilege in normal form."""
     kind, path = split_path(privilege)
     if kind == DEVICE:
@@ -131,7 +131,7 @@ def ancestors(path: str) -> list[str]:
 def fewest_rules(privileges: Iterable[str]) -> list[str]:
     """Returns a short, sorted list of rules that covers the privileges.
 
-    Bind mounts are merged into their common directory, unless that is a top-level one or amounts to root.
+    Bind mounts are merged into their common directory, unless that is a top-level one or is root-equivalent.
     """
     groups: dict[str, list[str]] = {}
     for rule in set(map(rule_for, privileges)):
@@ -148,9 +148,9 @@ def fewest_rules(privileges: Iterable[str]) -> list[str]:
 def _widest_safe_rule(rule: str) -> str:
     """Returns the rule for the highest directory into which a bind mount may be merged, or else the rule itself."""
     kind, path = split_path(rule)
-    if kind in (BIND, BIND_READ_ONLY) and not amounts_to_root(rule):
+    if kind in (BIND, BIND_READ_ONLY) and not is_root_equivalent(rule):
         for directory in ancestors(path)[1:]:
-            if not amounts_to_root(kind + directory):
+            if not is_root_equivalent(kind + directory):
                 return kind + directory
     return rule
 

@@ -165,7 +165,7 @@ async def _remove_stack(call: Call, target: Target) -> Proposal:
 
 
 def _granted(grant: Grant) -> str:
-    danger = ", with which it can take over a node" if grant.amounts_to_root else ""
+    danger = ", with which it can take over a node" if grant.is_root_equivalent else ""
     return f"{grant.service} is granted the privilege “{grant.privilege}”{danger}"
 
 

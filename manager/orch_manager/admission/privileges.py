@@ -8,7 +8,7 @@ from orch_manager.admission.allowance import network_needs
 from orch_manager.state.owners import all_teams
 from orch_manager.store.tables import StoreReader
 from orch_model.access.privileges import HOW_TO_LIFT, all_privileges, first_denied, required_by_container
-from orch_model.access.risks import ORDINARY_PRIVILEGES, amounts_to_root, rule_for
+from orch_model.access.risks import ORDINARY_PRIVILEGES, is_root_equivalent, rule_for
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import stated_team
 from orch_model.services.modes import mention
@@ -68,12 +68,12 @@ def describe_grants(
         stored = _required(reader, current.spec, {}) if current else []
         for privilege in _required(reader, spec, new_networks or {}):
             if privilege not in ORDINARY_PRIVILEGES:
-                is_new, is_root = privilege not in stored, amounts_to_root(privilege)
+                is_new, is_root = privilege not in stored, is_root_equivalent(privilege)
                 yield Grant(
                     service=spec.annotations.name,
                     privilege=privilege,
                     is_new=is_new,
-                    amounts_to_root=is_root,
+                    is_root_equivalent=is_root,
                     needs_confirmation=is_new and is_root,
                 )
 

@@ -66,7 +66,7 @@ def simulated(scenario: Callable[[TeamCluster], Awaitable[None]]) -> Callable[[]
 
 @simulated
 async def test_an_administrator_confirms_root_once(cluster: TeamCluster) -> None:
-    """Only new privileges that amount to root need confirmation, and nothing is stored before it."""
+    """Only new root-equivalent privileges need confirmation, and nothing is stored before it."""
     spec = stack(mounting("web", "/home/ann/shop/data"))
     (grant,) = (await cluster.deploy(LOCAL, spec, confirm_grants=True)).grants
     assert (grant.privilege, grant.is_new, grant.needs_confirmation) == ("bind:/home/ann/shop/data", True, False)

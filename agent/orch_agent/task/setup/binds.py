@@ -28,7 +28,7 @@ from orch_model.access.privileges import (
     paths_overlap,
     split_path,
 )
-from orch_model.access.risks import amounts_to_root
+from orch_model.access.risks import is_root_equivalent
 from orch_model.access.teams import TeamsByName
 from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import types_pb2 as types
@@ -109,20 +109,20 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
         raise BindRefused(f"{privilege}; {HOW_TO_LIFT}")
     # The operator may have made /data a link to a home directory. No container can have done that.
     is_operators_link = not owner and path == _with_real_top(source)
-    link_adds_root = amounts_to_root(privilege) and not amounts_to_root(BIND + source)
+    link_adds_root = is_root_equivalent(privilege) and not is_root_equivalent(BIND + source)
     if link_adds_root and not is_operators_link:
         raise BindRefused(f"{source}: a symbolic link leads to {path}, a system path; mount the target directly")
-    # Only a mount that is known to amount to root reaches orch's own files.
-    if amounts_to_root(requested) and not read_only:
+    # Only a mount that is known to be root-equivalent reaches orch's own files.
+    if is_root_equivalent(requested) and not read_only:
         return BindSource(path, may_write=True)
     own = _own_parts(path, policy.daemon_dirs, read_only=read_only)
     # A read-only mount of a directory above orch's own is allowed, with those masked.
     can_hide_own = read_only and path not in own
     exposes_own = bool(own) and not can_hide_own
-    if exposes_own and not amounts_to_root(requested):
+    if exposes_own and not is_root_equivalent(requested):
         raise BindRefused(f"{privilege}, which exposes orch's own files; mount another directory")
     hidden = tuple(os.path.relpath(part, path) for part in own if part != path)
-    is_data = not own and not amounts_to_root(BIND + path)
+    is_data = not own and not is_root_equivalent(BIND + path)
     may_write = not read_only or (is_data and not policy.refusal_reason(owner, [BIND + source]))
     return BindSource(path, may_write, hidden, may_create=may_write or not owner)
 

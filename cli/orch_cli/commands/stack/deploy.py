@@ -64,7 +64,7 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
         "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
     )
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
-    parser.add_argument("--grant", action="store_true", help="grant privileges that amount to root without asking")
+    parser.add_argument("--grant", action="store_true", help="grant root-equivalent privileges without asking")
     parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
@@ -77,7 +77,7 @@ def _configure_rollback(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keep-secrets", action="store_true", help="keep the present content of the secrets")
     parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
     parser.add_argument("--force", action="store_true", help="also restore a version that never ran")
-    parser.add_argument("--grant", action="store_true", help="restore privileges that amount to root without asking")
+    parser.add_argument("--grant", action="store_true", help="restore root-equivalent privileges without asking")
     add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
@@ -214,10 +214,10 @@ async def _follow(
 
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
-    """Asks whether to grant privileges that amount to root on a node."""
+    """Asks whether to grant root-equivalent privileges on a node."""
     if not can_ask():
         listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
-        why = f"it asks for privileges that amount to root on a node: {listed}"
+        why = f"it asks for root-equivalent privileges on a node: {listed}"
         raise CliError(f"cannot deploy stack {stack}", why, "if you trust the file and its images, add --grant")
     note("\n".join([f"Stack {stack} asks for privileges with which it can take over a node:", *grant_lines(grants)]))
     return waiter.confirm("Grant them?")

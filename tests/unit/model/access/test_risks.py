@@ -1,10 +1,10 @@
-"""Which privileges amount to root, which are safe for a team, and how rules are merged."""
+"""Which privileges are root-equivalent, which are safe for a team, and how rules are merged."""
 
 from __future__ import annotations
 
 import pytest
 
-from orch_model.access.risks import amounts_to_root, fewest_rules, is_safe_for_team
+from orch_model.access.risks import fewest_rules, is_root_equivalent, is_safe_for_team
 
 ROOT = """
 privileged host-pid device-rules docker-api:admin cap:SYS_ADMIN cap:ALL device:/dev device:/dev/sda device:/dev/mem
@@ -20,9 +20,9 @@ bind:/var/lib/orch/binds/a bind:/etcetera bind-ro:/etc/localtime bind-ro:/lib/mo
 """
 
 
-def test_what_amounts_to_root() -> None:
+def test_which_privileges_are_root_equivalent() -> None:
     """System paths, credentials, sockets and disks do. Application data, even in a home directory, does not."""
-    assert [privilege for privilege in (ROOT + NOT_ROOT).split() if amounts_to_root(privilege)] == ROOT.split()
+    assert [privilege for privilege in (ROOT + NOT_ROOT).split() if is_root_equivalent(privilege)] == ROOT.split()
 
 
 @pytest.mark.parametrize(
