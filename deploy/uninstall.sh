@@ -120,7 +120,7 @@ remove_kernel_state() {
     target=$(printf '%b' "$target")
     case "$target" in /run/orch | /run/orch/* | "$state"/*/*) umount --lazy "$target" || ! mountpoint -q "$target" ;; esac
   done
-  # The loop device of a pool file refuses discards, so nothing else should get it.
+  # The loop device of a loopback image refuses discards, so nothing else should get it.
   if [ -e "$state/volumes/.pool.img" ]; then
     /opt/orch/venv/bin/python -I -c 'from orch_support import loop_devices; loop_devices.remove_unused()' 2>/dev/null || true
   fi

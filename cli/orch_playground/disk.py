@@ -26,7 +26,7 @@ if sys.platform != "win32":
 _MAX_BYTES: Final = 64 << 30
 _RELEASE_TIMEOUT_S: Final = 2.0
 _POOL: Final = "volumes/.pool"
-_POOL_FILE: Final = "volumes/.pool.img"
+_LOOPBACK_IMAGE: Final = "volumes/.pool.img"
 _POOL_RELEASE_TIMEOUT_S: Final = 10.0
 # include/uapi/linux/ext4.h
 _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
@@ -95,7 +95,7 @@ def sync(node: NodeLayout) -> None:
 @contextlib.contextmanager
 def removing_pool_devices(nodes: Iterable[NodeLayout]) -> Iterator[None]:
     """Removes the loop devices of the nodes' btrfs pools, after the block has unmounted them."""
-    files = (node.state_dir / _POOL_FILE for node in nodes)
+    files = (node.state_dir / _LOOPBACK_IMAGE for node in nodes)
     names = {
         device.name for file in files for device in Path("/sys/block").glob("loop*") if _is_backed_by(file, device)
     }

@@ -11,7 +11,7 @@ from orch_proto.types_pb2 import Capacity
 RESOURCES: Final = ("space", "inodes", "memory")
 #: Gives orchd a path on a file system that is never a shortage. A playground names the disk of its host.
 IGNORED_DISK_VARIABLE: Final = "ORCHD_IGNORED_DISK"
-#: Gives orchd the free space of its pool file, in bytes. A playground keeps its pools small.
+#: Gives orchd the free space of its loopback image, in bytes. A playground keeps its pools small.
 POOL_HEADROOM_VARIABLE: Final = "ORCHD_POOL_HEADROOM"
 _FULL_PERCENT: Final = 99.5
 

@@ -2515,7 +2515,7 @@ class Capacity(_message.Message):
     """In bytes or inodes. What is reserved for root counts as neither."""
     free: _builtins.int
     cannot_grow: _builtins.bool
-    """It is a pool file that needs more space, and cannot get it."""
+    """It is a loopback image that needs more space, and cannot get it."""
     def __init__(
         self,
         *,

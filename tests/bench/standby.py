@@ -81,7 +81,10 @@ def commit_rates(playground: Playground, rounds: int, seconds: int) -> None:
                 output = run_in(playground, name, f"psql -c checkpoint; pgbench -n -c {clients} -T {seconds}")
                 series.append(float(re.findall(r"tps = ([\d.]+)", output)[0]))
         plain, pool = median(rates["plain"]), median(rates["pool"])
-        print(f"commits a second, {clients} clients: ext4 {plain:.0f}, pool file {pool:.0f}, share {pool / plain:.0%}")
+        print(
+            f"commits a second, {clients} clients: ext4 {plain:.0f}, "
+            f"loopback image {pool:.0f}, share {pool / plain:.0%}"
+        )
 
 
 @contextmanager

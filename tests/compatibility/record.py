@@ -25,7 +25,7 @@ from typing import Any
 import orch
 from compatibility import descriptors
 from compatibility.fixtures import DIRECTORY, PASSWORD, SUBNET, VARIABLES, by_kind, read_history, wiki_status
-from orch_agent.volumes.btrfs.pool import POOL, POOL_FILE
+from orch_agent.volumes.btrfs.pool import LOOPBACK_IMAGE, POOL
 from orch_manager.store.schema import KINDS
 from orch_manager.store.snapshot import read_snapshot
 from orch_model.shortages import POOL_HEADROOM_VARIABLE
@@ -176,12 +176,12 @@ def capture(cluster: Playground, backup: Path, copy: Callable[[], None]) -> dict
 
 
 def copy_pool(node: NodeLayout) -> None:
-    """Puts a sparse copy beside a node's pool file. `pack` takes that, so that no test unpacks the free space."""
+    """Puts a sparse copy beside a node's loopback image. `pack` takes that, so that no test unpacks the free space."""
     volumes = node.state_dir / "volumes"
     assert (volumes / POOL).is_mount(), "the pool must be a file: record on a host without btrfs"
     subprocess.run(["fsfreeze", "--freeze", volumes / POOL], check=True)
     try:
-        subprocess.run(["cp", "--sparse=always", volumes / POOL_FILE, volumes / _POOL_COPY], check=True)
+        subprocess.run(["cp", "--sparse=always", volumes / LOOPBACK_IMAGE, volumes / _POOL_COPY], check=True)
     finally:
         subprocess.run(["fsfreeze", "--unfreeze", volumes / POOL], check=True)
 
@@ -192,8 +192,8 @@ def pack(archive: Path, node: NodeLayout, state: str, *run_files: str) -> None:
     options = [
         "--exclude=orchd.log",
         f"--exclude={POOL}/*",
-        f"--exclude={POOL_FILE}",
-        f"--transform=s,{_POOL_COPY}$,{POOL_FILE},S",
+        f"--exclude={LOOPBACK_IMAGE}",
+        f"--transform=s,{_POOL_COPY}$,{LOOPBACK_IMAGE},S",
         "--sparse",
         f"--transform=s,^{node.state_dir},state,S",
         f"--transform=s,^{node.run_dir},run,S",

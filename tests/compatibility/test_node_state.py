@@ -26,7 +26,7 @@ from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import UsageHistory
 from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.record import TaskRecords
-from orch_agent.volumes.btrfs.pool import POOL_FILE
+from orch_agent.volumes.btrfs.pool import LOOPBACK_IMAGE
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.unpacking import unpack
 from orch_images.store import ImageStore
@@ -82,7 +82,7 @@ def test_images(release: Release, tmp_path: Path, node: str) -> None:
 
 def test_volumes_and_containers(release: Release, worker: Path) -> None:
     """A volume keeps its labels and data, and a stopped container keeps its image and its anonymous volume."""
-    (worker / "state/volumes" / POOL_FILE).unlink(missing_ok=True)  # the store would mount it
+    (worker / "state/volumes" / LOOPBACK_IMAGE).unlink(missing_ok=True)  # the store would mount it
     volumes = VolumeStore(worker / "state/volumes")
     data = volumes.inspect("shop_data")
     assert (data.damage, data.labels["keep"]) == ("", "yes")

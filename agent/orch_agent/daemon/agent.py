@@ -350,7 +350,7 @@ class Agent:
         return notes
 
     async def release_pool(self) -> list[str]:
-        """Unmounts the pool file, whose volumes stay. Returns any errors."""
+        """Unmounts the loopback image, whose volumes stay. Returns any errors."""
         try:
             await asyncio.to_thread(self._stores.volumes.pool.release)
         except OSError as error:

@@ -16,7 +16,7 @@ from typing import Final
 
 from orch_agent.runtime import Runtime
 from orch_agent.task.controller import TaskController
-from orch_agent.volumes.btrfs.pool import POOL, POOL_FILE
+from orch_agent.volumes.btrfs.pool import LOOPBACK_IMAGE, POOL
 from orch_builder.cache.build_cache import BuildCache
 from orch_images.layers.size_limit import TooDeepError, walk
 from orch_images.store import ImageStore
@@ -81,12 +81,12 @@ def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop
     if capacity.resource == "space" and images.root in trees:
         consumers.append(_split_off_cache(found["images", ""], images))
     rest = "files"
-    pool_file = state_dir / "volumes" / POOL_FILE
-    if capacity.resource == "space" and pool_file.exists():
+    loopback_image = state_dir / "volumes" / LOOPBACK_IMAGE
+    if capacity.resource == "space" and loopback_image.exists():
         if Path(capacity.path).name == POOL:
             rest = "snapshots"
-        elif pool_file.stat().st_dev == device:
-            consumers.append(Consumer(kind="pool", amount=pool_file.stat().st_blocks * _BLOCK_BYTES))
+        elif loopback_image.stat().st_dev == device:
+            consumers.append(Consumer(kind="pool", amount=loopback_image.stat().st_blocks * _BLOCK_BYTES))
     return _with_rest(consumers, capacity, "uncounted" if unfinished else rest)
 
 

@@ -79,7 +79,7 @@ def unpack(
 ) -> None:
     """Unpacks a plain or compressed archive. The other arguments are as in `reading.pack`.
 
-    With `can_grow`, the directory is in a pool file, so a file may be larger than the present free space.
+    With `can_grow`, the directory is in a loopback image, so a file may be larger than the present free space.
 
     Raises:
         ImageError: the archive is incomplete, malformed or hostile.

@@ -47,10 +47,10 @@ _WORDINGS: Final = {
     "logs": _Wording("logs", "Lower `orchd --keep-logs-size` on that host, or enlarge the disk."),
     "state": _Wording("orch's state", "Enlarge the disk. Do not delete files in orch's state directory."),
     "pool": _Wording(
-        "the btrfs pool", "A pool file never shrinks. Enlarge the disk, or move its volumes to another node."
+        "the btrfs pool", "A loopback image never shrinks. Enlarge the disk, or move its volumes to another node."
     ),
     "snapshots": _Wording(
-        "snapshots and standbys", "Free some space on the disk that holds the pool file, or enlarge that disk."
+        "snapshots and standbys", "Free some space on the disk that holds the loopback image, or enlarge that disk."
     ),
     "files": _Wording("files outside orch", _SEARCH),
     "uncounted": _Wording("files outside orch or not counted", _SEARCH),

@@ -31,7 +31,7 @@ _ASYNCHRONOUS: Final = (
     "If you cannot lose one commit, use the database's own replication"
 )
 _PRICE: Final = (
-    "{} will be on btrfs. In a pool file, which a node uses unless it was given a btrfs file system, "
+    "{} will be on btrfs. In a loopback image, which a node uses unless it was given a btrfs file system, "
     "a database keeps only 35 to 50 % of its peak commit rate"
 )
 _LEASE: Final = (

@@ -49,16 +49,20 @@ SNAPSHOT_MAX_PAUSE_MS: Final = _group.add(
     "pause of a volume's tasks for a standby", 5_000, "ms", "limit", "four busy writers needed at most 1.3 s"
 )
 POOL_HEADROOM_BYTES: Final = _group.add(
-    "free space of a pool file", 2048 * MIB, "bytes", "default", "it grows before a writer at full speed fills that"
+    "free space of a loopback image",
+    2048 * MIB,
+    "bytes",
+    "default",
+    "it grows before a writer at full speed fills that",
 )
 POOL_FREE_PERCENT: Final = _group.add(
-    "free share of a large pool file", 25, "%", "default", "btrfs needs room to rewrite what snapshots hold"
+    "free share of a large loopback image", 25, "%", "default", "btrfs needs room to rewrite what snapshots hold"
 )
 POOL_NEW_SNAPSHOT_MS: Final = _group.add(
     "age at which a full pool drops a snapshot", 30_000, "ms", "limit", "it can still be sent to a standby"
 )
 POOL_HOST_RESERVE_BYTES: Final = _group.add(
-    "space that a pool file leaves its host", 2048 * MIB, "bytes", "limit", "or 5 per cent of a small disk"
+    "space that a loopback image leaves its host", 2048 * MIB, "bytes", "limit", "or 5 per cent of a small disk"
 )
 REMOVED_CONTAINERS: Final = _group.add(
     "removed containers on record for a node", 100, "count", "limit", "each removal rewrites the record"

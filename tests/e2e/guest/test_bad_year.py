@@ -86,7 +86,7 @@ class Year:
         self._upgrade_to(VERSION)
 
     def protect(self) -> None:
-        """The database's host has a btrfs file system, and the standby's host makes a pool file."""
+        """The database's host has a btrfs file system, and the standby's host makes a loopback image."""
         self._second.run(PREPARE_BTRFS)
         self._first.run(f"orch backup target {self._target()} >recovery.key")
         self._first.write("shop.yml", STACK + KEYS)

@@ -25,7 +25,7 @@ from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.host.capacity import read_disks
 from orch_agent.observability.consumers import disk_consumers
 from orch_agent.volumes.btrfs import subvolumes
-from orch_agent.volumes.btrfs.pool import POOL_FILE, Pool, PoolOptions
+from orch_agent.volumes.btrfs.pool import LOOPBACK_IMAGE, Pool, PoolOptions
 from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeInUse
 from orch_agent.volumes.pool_monitor import PoolMonitor
 from orch_agent.volumes.reading import fingerprint
@@ -202,12 +202,12 @@ def test_a_pool_can_be_read_without_orch(host: Disk, tmp_path: Path) -> None:
     host.cut_power()
     point = host.point / "mnt"
     point.mkdir()
-    run("mount", "-o", "loop,ro,rescue=nologreplay", host.point / "volumes" / POOL_FILE, point)
+    run("mount", "-o", "loop,ro,rescue=nologreplay", host.point / "volumes" / LOOPBACK_IMAGE, point)
     assert b"snapshots/db/s1" in subprocess.check_output(["btrfs", "subvolume", "list", "-s", point])
     run("cp", "-a", point / "snapshots/db/s1", tmp_path / "rescued")
     assert (tmp_path / "rescued/rows").read_bytes() == b"first"
     run("umount", point)
-    run("cp", host.point / "volumes" / POOL_FILE, host.point / "copy.img")
+    run("cp", host.point / "volumes" / LOOPBACK_IMAGE, host.point / "copy.img")
     run("mount", "-o", "loop", host.point / "copy.img", point)
     assert (point / "volumes" / data.name / "rows").read_bytes() == b"later"
 
@@ -409,7 +409,7 @@ def test_a_writer_at_full_speed_does_not_outrun_the_growth(tmp_path: Path) -> No
 
     try:
         assert asyncio.run(fill()) == 0
-        status = (tmp_path / "volumes" / POOL_FILE).stat()
+        status = (tmp_path / "volumes" / LOOPBACK_IMAGE).stat()
         assert status.st_blocks * 512 >= status.st_size
     finally:
         store.remove("db")

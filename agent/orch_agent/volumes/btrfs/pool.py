@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.volumes.btrfs import subvolumes
-from orch_agent.volumes.btrfs.pool_file import PoolFile
+from orch_agent.volumes.btrfs.loopback_image import LoopbackImage
 from orch_agent.volumes.btrfs.requirements import require_btrfs
 from orch_agent.volumes.errors import InvalidVolumeName, NoSpace, VolumeError
 from orch_images import files
@@ -36,7 +36,7 @@ from orch_support.state_files import sync_directory
 
 log = loggers.get("volumes")
 POOL: Final = ".pool"
-POOL_FILE: Final = ".pool.img"
+LOOPBACK_IMAGE: Final = ".pool.img"
 _VOLUMES: Final = "volumes"
 _SNAPSHOTS: Final = "snapshots"
 _STAGING: Final = "staging"
@@ -50,7 +50,7 @@ class PoolOptions:
 
     #: A directory on btrfs, in which a new pool is created.
     directory: Path | None = None
-    #: A pool file grows when it has less free space.
+    #: A loopback image grows when it has less free space.
     headroom_bytes: int = defaults.POOL_HEADROOM_BYTES
 
 
@@ -61,10 +61,10 @@ class Pool:
         self.path = volumes_dir / POOL
         #: Called from any thread after each attempt to use the pool, which may have created it.
         self.on_use: Callable[[], None] = lambda: None
-        #: Why the pool file could not grow at the last attempt. Empty if it could, or need not.
+        #: Why the loopback image could not grow at the last attempt. Empty if it could, or need not.
         self.growth_problem = ""
         self._options = options
-        self._file = PoolFile(volumes_dir / POOL_FILE, self.path)
+        self._image = LoopbackImage(volumes_dir / LOOPBACK_IMAGE, self.path)
         self._lock = threading.RLock()
         self._growth_lock = threading.Lock()
         self._is_released = False
@@ -81,7 +81,7 @@ class Pool:
 
     def is_file(self) -> bool:
         """Returns whether the pool is a file on a loop device."""
-        return self._file.path.exists()
+        return self._image.path.exists()
 
     def is_mounted(self) -> bool:
         """Returns whether the pool's content is there."""
@@ -110,7 +110,7 @@ class Pool:
             except OSError as error:
                 why = error.strerror or str(error)
                 if why != self._mount_problem:
-                    log.warning("pool.mount_failed", path=str(self._file.path), why=why)
+                    log.warning("pool.mount_failed", path=str(self._image.path), why=why)
                 self._mount_problem = why
         return self.is_mounted()
 
@@ -148,12 +148,12 @@ class Pool:
             log.warning("volumes.leftover_kept", path=str(self.path), reason=error)
 
     def release(self) -> None:
-        """Unmounts a pool file for good, and removes its device. The data stays. Raises OSError."""
+        """Unmounts a loopback image for good, and removes its device. The data stays. Raises OSError."""
         with self._lock, self._growth_lock:
             self.tidy()
             self._is_released = True
             if self.is_file():
-                self._file.unmount()
+                self._image.unmount()
 
     def _require_usable(self) -> None:
         directory = self._options.directory
@@ -170,14 +170,14 @@ class Pool:
                 raise VolumeError("its pool has become read-only", "see dmesg there, fix the cause, and reboot")
             return
         if self.is_file():
-            why = f"its pool {self._file.path} is not mounted ({self._mount_problem or 'it was unmounted'})"
+            why = f"its pool {self._image.path} is not mounted ({self._mount_problem or 'it was unmounted'})"
             raise VolumeError(why, "see dmesg there; orchd keeps trying")
         advice = f"mount that file system, or remove {self.path} if it is lost for good"
         raise VolumeError(f"its pool {os.path.realpath(self.path)} is missing", advice)
 
     def _create(self) -> None:
         with suppress(FileNotFoundError):
-            self.path.rmdir()  # the mount point of a pool file that is gone
+            self.path.rmdir()  # the mount point of a loopback image that is gone
         if self._options.directory is not None:
             # A node that is set up anew must leave the pool of its predecessor alone.
             directory = self._options.directory / f"orch-{secrets.token_hex(4)}"
@@ -186,14 +186,14 @@ class Pool:
         elif subvolumes.is_btrfs(self.path.parent):
             _lay_out(self.path)
         else:
-            self._file.create(self._options.headroom_bytes * 3 // 2)
+            self._image.create(self._options.headroom_bytes * 3 // 2)
             self._mount_file()
         sync_directory(self.path.parent)
         log.info("pool.created", path=os.path.realpath(self.path))
 
     def _mount_file(self) -> None:
-        if not self._file.is_mounted():
-            self._file.mount()
+        if not self._image.is_mounted():
+            self._image.mount()
         if not (self.path / _VOLUMES).is_dir():
             _lay_out(self.path)
         self._mount_problem = ""
@@ -218,8 +218,8 @@ class Pool:
 
     def _remove(self) -> None:
         if self.is_file():
-            self._file.unmount()
-            self._file.path.unlink()
+            self._image.unmount()
+            self._image.path.unlink()
             self.path.rmdir()
         else:
             directory = self.path.resolve()
@@ -240,7 +240,7 @@ class Pool:
         return min(self._options.headroom_bytes // 2, shutil.disk_usage(self.path).total // 10)
 
     def grow(self, needed_bytes: int = 0) -> None:
-        """Enlarges a pool file that would be left with too little free space, as far as the host allows."""
+        """Enlarges a loopback image that would be left with too little free space, as far as the host allows."""
         if not self.is_file():
             return
         with self._growth_lock:
@@ -252,8 +252,8 @@ class Pool:
                 share = defaults.POOL_FREE_PERCENT / (100 - defaults.POOL_FREE_PERCENT)
                 wanted_bytes = max(self._options.headroom_bytes, int(used_bytes * share))
                 if left_bytes < wanted_bytes:
-                    self._file.grow(wanted_bytes - left_bytes + self._options.headroom_bytes // 2)
-                    log.info("pool.grown", size_bytes=self._file.path.stat().st_size)
+                    self._image.grow(wanted_bytes - left_bytes + self._options.headroom_bytes // 2)
+                    log.info("pool.grown", size_bytes=self._image.path.stat().st_size)
             except OSError as error:
                 if not self.growth_problem:
                     log.warning("pool.growth_failed", why=str(error))
@@ -274,8 +274,8 @@ class Pool:
         """
         if not self.is_mounted():
             self.prepare()
-        spare_bytes = self._file.spare_bytes() if self.is_file() else 0
-        # A pool file never shrinks, so it must not grow for something that cannot fit.
+        spare_bytes = self._image.spare_bytes() if self.is_file() else 0
+        # A loopback image never shrinks, so it must not grow for something that cannot fit.
         if needed_bytes <= self.free_bytes() + spare_bytes:
             self.grow(needed_bytes)
             spare_bytes = 0

@@ -1,4 +1,4 @@
-"""A btrfs file system in a file, for a node that has no other.
+"""The loopback image: a btrfs file system in a file, for a node that has no other.
 
 The file is never sparse. If btrfs cannot write a block because the host's disk is full, it stays broken.
 """
@@ -24,7 +24,7 @@ _SMALLEST_BYTES: Final = 256 * defaults.MIB
 _STEP_BYTES: Final = 16 * defaults.MIB
 
 
-class PoolFile:
+class LoopbackImage:
     """The file at `path`, and its mount at `point`. All methods block, and raise OSError."""
 
     def __init__(self, path: Path, point: Path) -> None:
