@@ -75,10 +75,10 @@ It works. Next steps:
   orch playground kill node-2       simulate a power failure, then check orch node ls and orch ps
   orch playground start node-2      restart the node
   orch playground down              remove the playground
-  orch ui                           get a new address for the web page
+  orch ui                           get a new address for the web UI
   docs/guides/https.md              serve a domain of your own
   docs/guides/first-stack.md        learn how to write a stack file
 EOF
 
-say "The cluster's web page: orch ui"
+say "The cluster's web UI: orch ui"
 "$orch" ui --no-browser

@@ -80,7 +80,7 @@ class Orchd:
         self._identities = IdentityStore(options.state_dir)
         tls_names = ("localhost", options.hostname, *options.docker_tls_names)
         command = gateway_command(options.run_dir, tls_names, options.log_level)
-        self._gateway = GatewayActivator([*command, *options.page.gateway_arguments])
+        self._gateway = GatewayActivator([*command, *options.web_ui.gateway_arguments])
         self._bootstrap = options.state_dir / "bootstrap.pb"
         self._member: ClusterNode | None = None
         #: Why the stored membership or certificate is unusable. If set, the daemon only serves its local API.

@@ -335,7 +335,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "events": Subcommand("events:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
             "inspect": Subcommand("inspect:ANY", "Show details of any object", shortcuts=("inspect",), common=True),
             "prune": Subcommand("image.disk:PRUNE", "Remove unused images and the build cache"),
-            "ui": Subcommand("ui:UI", "Open the cluster's web page", shortcuts=("ui",), common=True),
+            "ui": Subcommand("ui:UI", "Open the cluster's web UI", shortcuts=("ui",), common=True),
             "version": Subcommand("version:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
         },
     ),

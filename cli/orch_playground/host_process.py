@@ -14,6 +14,7 @@ from orch_playground.processes import ProcessId, identify
 from orch_playground.routes import ADDRESSES_FILE
 from orch_support.interpreter import PYTHON_MODULE
 
+#: "page" is the web UI. The names are part of the names of a playground's files.
 Name = Literal["page", "routes"]
 
 

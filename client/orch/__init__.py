@@ -34,7 +34,6 @@ from orch._node_calls import NodeResult
 from orch._nodes import Nodes
 from orch._notifications import Notifications
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
-from orch._page import Page
 from orch._registries import Registries
 from orch._routes import RouteReport, Routes
 from orch._secrets_configs import Configs, DataObjects, Secrets
@@ -48,6 +47,7 @@ from orch._teams import Teams
 from orch._usage import RequestCounts, Usage, UsageCurve
 from orch._volumes import Volumes
 from orch._watched_copy import WatchedChange, WatchedCopy
+from orch._web_ui import WebUi
 from orch_compose.loaded_stack import LoadedStack
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
@@ -130,7 +130,6 @@ __all__ = [
     "OutOfDate",
     "Outcome",
     "OutcomeUnknown",
-    "Page",
     "PermissionDenied",
     "Principal",
     "Problem",
@@ -171,6 +170,7 @@ __all__ = [
     "Volumes",
     "WatchedChange",
     "WatchedCopy",
+    "WebUi",
     "WriteResult",
     "build_locally",
     "check_stack",

@@ -27,7 +27,6 @@ from orch._jobs import Jobs
 from orch._networks import Networks
 from orch._nodes import Nodes
 from orch._notifications import Notifications
-from orch._page import Page
 from orch._registries import Registries
 from orch._routes import Routes
 from orch._secrets_configs import Configs, Secrets
@@ -36,10 +35,11 @@ from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
 from orch._teams import Teams
 from orch._volumes import Volumes
+from orch._web_ui import WebUi
 from orch_model.nodes import missing_manager_reason
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_rpc.addresses import parse_address
-from orch_rpc.callers import LOGIN_KEY, PAGE_KEY
+from orch_rpc.callers import LOGIN_KEY, WEB_UI_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
 from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
 
@@ -59,7 +59,7 @@ class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
     It has a handle for each kind of object: `stacks`, `services`, `jobs`, `tasks`, `containers`, `nodes`, `networks`,
-    `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `teams`, `cluster` and `page`.
+    `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `teams`, `cluster` and `web_ui`.
     Several asyncio tasks may share a client.
     """
 
@@ -82,15 +82,15 @@ class Client:
         self.configs: Configs = Configs(connection)
         self.notifications: Notifications = Notifications(connection)
         self.cluster: ClusterHandle = ClusterHandle(connection)
-        self.page: Page = Page(connection)
+        self.web_ui: WebUi = WebUi(connection)
 
-    def for_page(self, user: Principal | None = None) -> Client:
-        """Returns a client whose calls the audit log attributes to the web page. It shares this client's connection.
+    def for_web_ui(self, user: Principal | None = None) -> Client:
+        """Returns a client whose calls the audit log attributes to the web UI. It shares this client's connection.
 
         Args:
             user: the user to act as. Only a manager's Unix socket permits one.
         """
-        return Client(self._connection.with_metadata(((PAGE_KEY, "1"), *acting_as(user))))
+        return Client(self._connection.with_metadata(((WEB_UI_KEY, "1"), *acting_as(user))))
 
     def with_notices(self, on_notice: NoticeHandler) -> Client:
         """Returns a client that gives the notices of its calls to another handler. It shares this one's connection."""

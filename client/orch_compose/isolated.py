@@ -20,7 +20,7 @@ from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 
-_NO_FILES: Final = "the page cannot read other files"
+_NO_FILES: Final = "the web UI cannot read other files"
 _USE_THE_COMMAND: Final = "or deploy the file with orch deploy"
 #: Stands for stored content, as a path. No real path has this character.
 _KEPT: Final = "\0kept"
@@ -92,7 +92,7 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
         for warning in loaded.warnings:
             if warning.cause == Cause.UNSET_VARIABLE:  # an empty string could replace a password
                 advice = f"write the value, or $$ for a dollar sign, {_USE_THE_COMMAND}"
-                report.error(warning.mark, warning.path, warning.what, "the page has no variables", advice)
+                report.error(warning.mark, warning.path, warning.what, "the web UI has no variables", advice)
     except ComposeError as error:
         own = (problem for problem in error.problems if not problem.mark or problem.mark.file == file.name)
         report.problems += [_with_advice(problem) for problem in own if problem not in report.problems]
@@ -155,12 +155,12 @@ def _check_services(root: MappingView, spec: StackSpec) -> None:
         container = service.task.container
         if view.has("build"):
             why = f"the service uses the existing image {container.image}"
-            view.warn("build", "the page does not build images", why, "to build it, use orch deploy --build")
+            view.warn("build", "the web UI does not build images", why, "to build it, use orch deploy --build")
         for name, value in view.pairs("environment").items():
             if value is None:
-                view.warn("environment", f"{name} is left out", "the page has no variables", "write its value")
+                view.warn("environment", f"{name} is left out", "the web UI has no variables", "write its value")
         for mount in container.mounts:
             if mount.type == MOUNT_TYPE_BIND and not mount.source.startswith("/"):
                 what = f"the path {mount.source} is relative"
-                why = "a file on the page is in no directory"
+                why = "a file in the web UI is in no directory"
                 view.error("volumes", what, why, "write the absolute path on the node")

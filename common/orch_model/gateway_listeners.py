@@ -12,8 +12,11 @@ from dataclasses import asdict, dataclass, field
 from typing import Final, Literal
 
 _PACKET_BYTES: Final = 4096
-#: The file in the run directory that holds the address of the web page while orchd listens for it.
-PAGE_URL_FILE: Final = "page.url"
+#: The file in the run directory that holds the address of the web UI while orchd listens for it.
+WEB_UI_URL_FILE: Final = "page.url"
+#: The kinds of listener that serve the web UI. The values are those that orchd 0.2.0 sends to its gateway.
+WEB_UI: Final = "page"
+WEB_UI_TLS: Final = "page-tls"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +24,7 @@ class GatewayListener:
     """Specifies how the clients of a listening socket are identified."""
 
     #: By their user ID, by their certificate, or as the task that the other fields describe. The last two
-    #: serve the web page instead of the Docker API, and its users sign in.
+    #: serve the web UI instead of the Docker API, and its users sign in.
     kind: Literal["local", "tls", "task", "page", "page-tls"]
     task_id: str = ""
     task_name: str = field(default="", compare=False)
@@ -29,9 +32,9 @@ class GatewayListener:
     team: str = field(default="", compare=False)
 
     @property
-    def is_page(self) -> bool:
-        """Whether the socket serves the web page."""
-        return self.kind in ("page", "page-tls")
+    def is_web_ui(self) -> bool:
+        """Whether the socket serves the web UI."""
+        return self.kind in (WEB_UI, WEB_UI_TLS)
 
 
 def send_listener(channel: socket.socket, listener: GatewayListener, listening: socket.socket | None) -> None:

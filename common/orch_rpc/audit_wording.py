@@ -494,4 +494,4 @@ def node_certificate(request: ca.IssueNodeCertificateRequest, _find: Finder) -> 
 
 def sign_in_code(request: ca.IssueSignInCodeRequest, _find: Finder) -> AuditAction:
     """Describes a request for a sign-in code."""
-    return AuditAction(f"get a sign-in code for {request.user or 'the web page'}")
+    return AuditAction(f"get a sign-in code for {request.user or 'the web UI'}")

@@ -15,8 +15,8 @@ from orch_rpc.callers import (
     FORWARDED_CALLER_KEY,
     LOCAL,
     LOGIN_KEY,
-    PAGE_KEY,
     USER_ROLES,
+    WEB_UI_KEY,
     Caller,
     CallerKind,
     UserRole,
@@ -45,8 +45,8 @@ def caller_of(context: Any) -> Caller:
     logins = [value for key, value in metadata if key == LOGIN_KEY]
     if peer.kind is CallerKind.LOCAL and logins:
         peer = replace(peer, login=logins[0][:_MAX_LOGIN_BYTES].decode(errors="replace"))
-    if any(key == PAGE_KEY for key, _ in metadata):
-        peer = replace(peer, address=page_address(peer.address))
+    if any(key == WEB_UI_KEY for key, _ in metadata):
+        peer = replace(peer, address=web_ui_address(peer.address))
     forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
     if not forwarded:
         return peer
@@ -59,9 +59,9 @@ def caller_of(context: Any) -> Caller:
     return _parse_caller(forwarded, peer)
 
 
-def page_address(address: str) -> str:
-    """Returns the address that the audit log shows for a call from the web page."""
-    return f"{address} (web page)"
+def web_ui_address(address: str) -> str:
+    """Returns the address that the audit log shows for a call from the web UI."""
+    return f"{address} (web UI)"
 
 
 def _acting_user(values: list[bytes], peer: Caller) -> Caller:

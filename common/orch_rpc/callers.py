@@ -16,8 +16,9 @@ FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
 ACT_AS_KEY: Final = "orch-act-as-bin"
 #: The metadata key with which a local caller states its login name. It only labels the history of stacks.
 LOGIN_KEY: Final = "orch-login-bin"
-#: The metadata key that marks a call as coming from the web page. It only labels the address in the audit log.
-PAGE_KEY: Final = "orch-page"
+#: The metadata key that marks a call as coming from the web UI. It only labels the address in the audit log.
+#: Managers of 0.2.0 know it under this value.
+WEB_UI_KEY: Final = "orch-page"
 
 
 class CallerKind(StrEnum):

@@ -293,7 +293,7 @@ _ROWS: Final = (
     _write("CA/RemoveUser", Callers.ADMINS, "remove [user {0.user}]", _LEADER),
     # The response contains a private key, which must not leave the host.
     _read("CA/IssueServerCertificate", Callers.LOCAL, "issue a server certificate", _HERE),
-    _read("CA/PageAddress", Callers.PEOPLE, "show the address of the web page", _HERE, Scope.UNOWNED, retried=True),
+    _read("CA/WebUiAddress", Callers.PEOPLE, "show the address of the web UI", _HERE, Scope.UNOWNED, retried=True),
     _write(
         "CA/IssueSignInCode",
         Callers.PEOPLE,
@@ -304,7 +304,7 @@ _ROWS: Final = (
     ),
     # The handlers of these three also keep a user to that user's own sessions.
     _write("CA/SignIn", Callers.PEOPLE, "sign in", _LEADER, Scope.UNOWNED),
-    _read("CA/CheckSessions", Callers.PEOPLE, "check sessions of the web page", _HERE, Scope.UNOWNED, retried=True),
+    _read("CA/CheckSessions", Callers.PEOPLE, "check sessions of the web UI", _HERE, Scope.UNOWNED, retried=True),
     _write("CA/SignOut", Callers.PEOPLE, "sign out", _LEADER, Scope.UNOWNED),
     _write("CA/JoinTokens", Callers.ADMINS, audit_wording.join_tokens, _LEADER),
     _write("CA/RotateRoot", Callers.ADMINS, "rotate the root CA", _LEADER),

@@ -20,7 +20,7 @@ async def _serve(options: argparse.Namespace) -> None:
     merge_wakeups()
     free_abandoned_operations()
     with socket.socket(fileno=sys.stdin.fileno()) as channel:
-        server = GatewayServer(options.run_dir, options.tls_names, options.page_url, options.page_files)
+        server = GatewayServer(options.run_dir, options.tls_names, options.web_ui_url, options.web_ui_files)
         await server.run(channel, options.idle_ms / 1000)
 
 
@@ -29,8 +29,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="orch_gateway", description=__doc__)
     parser.add_argument("--run-dir", type=Path, required=True)
     parser.add_argument("--tls-names", nargs="*", default=[])
-    parser.add_argument("--page-url", default="")
-    parser.add_argument("--page-files", type=Path, nargs="*", default=[])
+    # A running orchd of 0.2.0 may start a newer gateway, so these two options keep their names.
+    parser.add_argument("--page-url", dest="web_ui_url", default="")
+    parser.add_argument("--page-files", dest="web_ui_files", type=Path, nargs="*", default=[])
     parser.add_argument("--log-level", default="info")
     parser.add_argument("--idle-ms", type=int, default=defaults.GATEWAY_IDLE_MS)
     options = parser.parse_args()

@@ -17,8 +17,8 @@ from typing import Final
 from orch import LocalSockets, OrchError, Principal, Unauthenticated
 from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
 from orch_gateway.tls_stream import TlsStream
-from orch_gateway.web.app import PageServer
-from orch_model.gateway_listeners import GatewayListener
+from orch_gateway.web.app import WebUiServer
+from orch_model.gateway_listeners import WEB_UI_TLS, GatewayListener
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 from orch_rpc.callers import share_of
@@ -66,9 +66,9 @@ class ConnectionTable:
     """The gateway's listeners and connections."""
 
     def __init__(
-        self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts, sockets: LocalSockets, page: PageServer
+        self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts, sockets: LocalSockets, web_ui: WebUiServer
     ) -> None:
-        self._page = page
+        self._web_ui = web_ui
         self._sockets = sockets
         self._tls = tls
         #: The addresses of the clients whose handshake is in progress.
@@ -97,7 +97,7 @@ class ConnectionTable:
         with self._listeners.pop(listener) as listening:
             asyncio.get_running_loop().remove_reader(listening)
         for task, source in self._tasks.items():
-            if source == listener and listener.is_page:
+            if source == listener and listener.is_web_ui:
                 task.cancel()
 
     def stop_accepting(self) -> None:
@@ -148,9 +148,9 @@ class ConnectionTable:
         task.add_done_callback(self._tasks.pop)
 
     async def _serve(self, listener: GatewayListener, client: socket.socket) -> None:
-        if listener.is_page:
+        if listener.is_web_ui:
             try:
-                await self._page.serve(client, is_tls=listener.kind == "page-tls")
+                await self._web_ui.serve(client, is_tls=listener.kind == WEB_UI_TLS)
             except OrchError as error:
                 self._warn("ui.no_certificate", why=str(error))
             return

@@ -23,8 +23,8 @@ from orch_gateway.docker.app import add_docker_api
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.web import restores
-from orch_gateway.web.app import PageServer
-from orch_gateway.web.certificate import PageCertificate
+from orch_gateway.web.app import WebUiServer
+from orch_gateway.web.certificate import WebUiCertificate
 from orch_gateway.web.origins import Origins
 from orch_gateway.web.sessions import Sessions
 from orch_model.gateway_listeners import receive_listener
@@ -39,20 +39,20 @@ class GatewayServer:
     """Connects the listeners, the HTTP application and the node's daemon and manager."""
 
     def __init__(
-        self, run_dir: Path, tls_names: Sequence[str], page_url: str = "", page_files: Sequence[Path] = ()
+        self, run_dir: Path, tls_names: Sequence[str], web_ui_url: str = "", web_ui_files: Sequence[Path] = ()
     ) -> None:
         self._upstreams = Upstreams(run_dir)
         self._tls = TlsContexts(self._upstreams.sockets.manager_socket, tls_names)
-        origins = Origins(tls_names, page_url)
+        origins = Origins(tls_names, web_ui_url)
         sockets = self._upstreams.sockets
-        certificate = PageCertificate(sockets, origins.names, page_files)
-        self._page = PageServer(Sessions(sockets.client(), has_certificate=False), origins, certificate)
+        certificate = WebUiCertificate(sockets, origins.names, web_ui_files)
+        self._web_ui = WebUiServer(Sessions(sockets.client(), has_certificate=False), origins, certificate)
         self._stopping = asyncio.Event()
         self._connections: ConnectionTable
 
     async def run(self, channel: socket.socket, idle_s: float) -> None:
         """Serves until there has been no connection for `idle_s` seconds, `channel` closes, or a signal arrives."""
-        async with self._page.running():
+        async with self._web_ui.running():
             await self._run(channel, idle_s)
 
     async def _run(self, channel: socket.socket, idle_s: float) -> None:
@@ -73,7 +73,7 @@ class GatewayServer:
         await runner.setup()
         assert runner.server is not None
         runner.server.request_handler = partial(self._handle, app[MIRRORS], runner.server.request_handler)
-        self._connections = ConnectionTable(runner.server, self._tls, self._upstreams.sockets, self._page)
+        self._connections = ConnectionTable(runner.server, self._tls, self._upstreams.sockets, self._web_ui)
         closing_revoked = asyncio.create_task(self._connections.close_revoked())
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -76,7 +76,7 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
     cluster = next((item for item in items if isinstance(item, Cluster)), None)
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
-    cluster.ClearField("page_sessions")  # some may have been ended since
+    cluster.ClearField("web_ui_sessions")  # some may have been ended since
     rotate_tokens(cluster.root_ca, worker=True, manager=True)  # they may have leaked, and been rotated since
     for item in items:
         if isinstance(item, VolumeCopy):

@@ -498,7 +498,7 @@ class IssueServerCertificateResponse(_message.Message):
 Global___IssueServerCertificateResponse: _TypeAlias = IssueServerCertificateResponse  # noqa: Y015
 
 @_typing.final
-class PageAddressRequest(_message.Message):
+class WebUiAddressRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -510,15 +510,15 @@ class PageAddressRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PageAddressRequest: _TypeAlias = PageAddressRequest  # noqa: Y015
+Global___WebUiAddressRequest: _TypeAlias = WebUiAddressRequest  # noqa: Y015
 
 @_typing.final
-class PageAddressResponse(_message.Message):
+class WebUiAddressResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     URL_FIELD_NUMBER: _builtins.int
     url: _builtins.str
-    """Such as "http://127.0.0.1:2388". Empty if the manager does not serve the page."""
+    """Such as "http://127.0.0.1:2388". Empty if the manager does not serve the web UI."""
     def __init__(
         self,
         *,
@@ -530,7 +530,7 @@ class PageAddressResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PageAddressResponse: _TypeAlias = PageAddressResponse  # noqa: Y015
+Global___WebUiAddressResponse: _TypeAlias = WebUiAddressResponse  # noqa: Y015
 
 @_typing.final
 class IssueSignInCodeRequest(_message.Message):
@@ -648,13 +648,13 @@ class SessionStatus(_message.Message):
     reason: _builtins.str
     """Why it has ended."""
     @_builtins.property
-    def session(self) -> _objects_pb2.PageSession:
+    def session(self) -> _objects_pb2.WebUiSession:
         """Unset if the session has ended."""
 
     def __init__(
         self,
         *,
-        session: _objects_pb2.PageSession | None = ...,
+        session: _objects_pb2.WebUiSession | None = ...,
         reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015

@@ -64,10 +64,10 @@ class CAStub:
                 request_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_ca__pb2.IssueServerCertificateResponse.FromString,
                 _registered_method=True)
-        self.PageAddress = channel.unary_unary(
-                '/orch.v1.CA/PageAddress',
-                request_serializer=orch__proto_dot_ca__pb2.PageAddressRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_ca__pb2.PageAddressResponse.FromString,
+        self.WebUiAddress = channel.unary_unary(
+                '/orch.v1.CA/WebUiAddress',
+                request_serializer=orch__proto_dot_ca__pb2.WebUiAddressRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.WebUiAddressResponse.FromString,
                 _registered_method=True)
         self.IssueSignInCode = channel.unary_unary(
                 '/orch.v1.CA/IssueSignInCode',
@@ -150,15 +150,15 @@ class CAServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PageAddress(self, request, context):
-        """Returns the address of this manager's web page. Needs no quorum.
+    def WebUiAddress(self, request, context):
+        """Returns the address of this manager's web UI. Needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IssueSignInCode(self, request, context):
-        """Issues a one-time code for the web page.
+        """Issues a one-time code for the web UI.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,10 +237,10 @@ def add_CAServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.FromString,
                     response_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateResponse.SerializeToString,
             ),
-            'PageAddress': grpc.unary_unary_rpc_method_handler(
-                    servicer.PageAddress,
-                    request_deserializer=orch__proto_dot_ca__pb2.PageAddressRequest.FromString,
-                    response_serializer=orch__proto_dot_ca__pb2.PageAddressResponse.SerializeToString,
+            'WebUiAddress': grpc.unary_unary_rpc_method_handler(
+                    servicer.WebUiAddress,
+                    request_deserializer=orch__proto_dot_ca__pb2.WebUiAddressRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.WebUiAddressResponse.SerializeToString,
             ),
             'IssueSignInCode': grpc.unary_unary_rpc_method_handler(
                     servicer.IssueSignInCode,
@@ -451,7 +451,7 @@ class CA:
             _registered_method=True)
 
     @staticmethod
-    def PageAddress(request,
+    def WebUiAddress(request,
             target,
             options=(),
             channel_credentials=None,
@@ -464,9 +464,9 @@ class CA:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.CA/PageAddress',
-            orch__proto_dot_ca__pb2.PageAddressRequest.SerializeToString,
-            orch__proto_dot_ca__pb2.PageAddressResponse.FromString,
+            '/orch.v1.CA/WebUiAddress',
+            orch__proto_dot_ca__pb2.WebUiAddressRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.WebUiAddressResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,10 +42,10 @@ class CAStub:
     """Revokes all certificates of a user, which ends the user's calls and connections."""
     IssueServerCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]
     """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
-    PageAddress: _grpc.UnaryUnaryMultiCallable[_ca_pb2.PageAddressRequest, _ca_pb2.PageAddressResponse]
-    """Returns the address of this manager's web page. Needs no quorum."""
+    WebUiAddress: _grpc.UnaryUnaryMultiCallable[_ca_pb2.WebUiAddressRequest, _ca_pb2.WebUiAddressResponse]
+    """Returns the address of this manager's web UI. Needs no quorum."""
     IssueSignInCode: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueSignInCodeRequest, _ca_pb2.IssueSignInCodeResponse]
-    """Issues a one-time code for the web page."""
+    """Issues a one-time code for the web UI."""
     SignIn: _grpc.UnaryUnaryMultiCallable[_ca_pb2.SignInRequest, _ca_pb2.SignInResponse]
     """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
     CheckSessions: _grpc.UnaryUnaryMultiCallable[_ca_pb2.CheckSessionsRequest, _ca_pb2.CheckSessionsResponse]
@@ -71,10 +71,10 @@ class CAAsyncStub(CAStub):
     """Revokes all certificates of a user, which ends the user's calls and connections."""
     IssueServerCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]  # type: ignore[assignment]
     """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
-    PageAddress: _aio.UnaryUnaryMultiCallable[_ca_pb2.PageAddressRequest, _ca_pb2.PageAddressResponse]  # type: ignore[assignment]
-    """Returns the address of this manager's web page. Needs no quorum."""
+    WebUiAddress: _aio.UnaryUnaryMultiCallable[_ca_pb2.WebUiAddressRequest, _ca_pb2.WebUiAddressResponse]  # type: ignore[assignment]
+    """Returns the address of this manager's web UI. Needs no quorum."""
     IssueSignInCode: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueSignInCodeRequest, _ca_pb2.IssueSignInCodeResponse]  # type: ignore[assignment]
-    """Issues a one-time code for the web page."""
+    """Issues a one-time code for the web UI."""
     SignIn: _aio.UnaryUnaryMultiCallable[_ca_pb2.SignInRequest, _ca_pb2.SignInResponse]  # type: ignore[assignment]
     """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
     CheckSessions: _aio.UnaryUnaryMultiCallable[_ca_pb2.CheckSessionsRequest, _ca_pb2.CheckSessionsResponse]  # type: ignore[assignment]
@@ -135,12 +135,12 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
 
     @_abc_1.abstractmethod
-    def PageAddress(
+    def WebUiAddress(
         self,
-        request: _ca_pb2.PageAddressRequest,
+        request: _ca_pb2.WebUiAddressRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_ca_pb2.PageAddressResponse, _abc.Awaitable[_ca_pb2.PageAddressResponse]]:
-        """Returns the address of this manager's web page. Needs no quorum."""
+    ) -> _typing.Union[_ca_pb2.WebUiAddressResponse, _abc.Awaitable[_ca_pb2.WebUiAddressResponse]]:
+        """Returns the address of this manager's web UI. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def IssueSignInCode(
@@ -148,7 +148,7 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.IssueSignInCodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueSignInCodeResponse, _abc.Awaitable[_ca_pb2.IssueSignInCodeResponse]]:
-        """Issues a one-time code for the web page."""
+        """Issues a one-time code for the web UI."""
 
     @_abc_1.abstractmethod
     def SignIn(

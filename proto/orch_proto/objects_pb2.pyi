@@ -530,8 +530,8 @@ class User(_message.Message):
 Global___User: _TypeAlias = User  # noqa: Y015
 
 @_typing.final
-class PageSession(_message.Message):
-    """A sign-in to the web page. It starts with a code, which a browser exchanges once for a token."""
+class WebUiSession(_message.Message):
+    """A sign-in to the web UI. It starts with a code, which a browser exchanges once for a token."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -570,7 +570,7 @@ class PageSession(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PageSession: _TypeAlias = PageSession  # noqa: Y015
+Global___WebUiSession: _TypeAlias = WebUiSession  # noqa: Y015
 
 @_typing.final
 class Cluster(_message.Message):
@@ -607,7 +607,7 @@ class Cluster(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     EXPIRED_USERS_FIELD_NUMBER: _builtins.int
     EVENT_KEY_FIELD_NUMBER: _builtins.int
-    PAGE_SESSIONS_FIELD_NUMBER: _builtins.int
+    WEB_UI_SESSIONS_FIELD_NUMBER: _builtins.int
     LOCAL_CA_PEM_FIELD_NUMBER: _builtins.int
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     ACME_EAB_ID_FIELD_NUMBER: _builtins.int
@@ -652,7 +652,7 @@ class Cluster(_message.Message):
         """Those whose last certificate has expired. They have no access, and are kept only to be reported."""
 
     @_builtins.property
-    def page_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PageSession]:
+    def web_ui_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WebUiSession]:
         """Oldest first. No call returns their digests."""
 
     @_builtins.property
@@ -676,7 +676,7 @@ class Cluster(_message.Message):
         users: _abc.Iterable[Global___User] | None = ...,
         expired_users: _abc.Iterable[Global___User] | None = ...,
         event_key: _builtins.bytes = ...,
-        page_sessions: _abc.Iterable[Global___PageSession] | None = ...,
+        web_ui_sessions: _abc.Iterable[Global___WebUiSession] | None = ...,
         local_ca_pem: _builtins.bytes = ...,
         acme_thumbprint: _builtins.str = ...,
         acme_eab_id: _builtins.str = ...,
@@ -688,7 +688,7 @@ class Cluster(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -768,7 +768,7 @@ class NodeDescription(_message.Message):
     POLICIES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
     STOP_REASON_FIELD_NUMBER: _builtins.int
-    PAGE_PORT_FIELD_NUMBER: _builtins.int
+    WEB_UI_PORT_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     ROUTE_PROBLEM_FIELD_NUMBER: _builtins.int
@@ -785,8 +785,8 @@ class NodeDescription(_message.Message):
     """The WireGuard public key for encrypted networks. Empty if the kernel lacks WireGuard."""
     stop_reason: Global___NodeStopReason.ValueType
     """Set when the node starts stopping all its tasks, and cleared when it reattaches after a restart."""
-    page_port: _builtins.int
-    """The port on which the node serves the web page if it is a manager. Services cannot publish it."""
+    web_ui_port: _builtins.int
+    """The port on which the node serves the web UI if it is a manager. Services cannot publish it."""
     route_problem: _builtins.str
     """Why the node cannot serve routes, and what to do about it. Empty if it can."""
     btrfs_problem: _builtins.str
@@ -845,7 +845,7 @@ class NodeDescription(_message.Message):
         policies: _abc.Iterable[_builtins.str] | None = ...,
         data_path_key: _builtins.bytes = ...,
         stop_reason: Global___NodeStopReason.ValueType = ...,
-        page_port: _builtins.int = ...,
+        web_ui_port: _builtins.int = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         route_problem: _builtins.str = ...,
@@ -858,7 +858,7 @@ class NodeDescription(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the web page's JavaScript for undefined names, bad imports and unused code (see biome.jsonc).
+# Checks the web UI's JavaScript for undefined names, bad imports and unused code (see biome.jsonc).
 # Installs Biome from conda-forge, so neither Node.js nor root is needed.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

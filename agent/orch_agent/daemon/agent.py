@@ -418,7 +418,7 @@ class Agent:
             options.deny,
             self._network.data_path.local_node.key,
             options.generic_resources,
-            page_port=options.page.address.port if options.page.address else 0,
+            web_ui_port=options.web_ui.address.port if options.web_ui.address else 0,
             problems=self._health.problems,
             route_problem=self._network.ingress.problem,
             cdi=self._cdi.catalogue,

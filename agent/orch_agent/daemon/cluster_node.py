@@ -23,7 +23,7 @@ from orch_agent.daemon.manager_state import erase_state
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
-from orch_agent.gateway.page_socket import PageSocket
+from orch_agent.gateway.web_ui_socket import WebUiSocket
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import haproxy_command, network_command, proxy_command, wait_for_exit
 from orch_agent.local_control.event_history import EVENTS_FILE
@@ -73,7 +73,7 @@ class ClusterNode:
         membership: the node's cluster membership.
         identities: stores the node's certificate.
         options: the daemon's options.
-        gateway: serves the web page and the Docker API.
+        gateway: serves the web UI and the Docker API.
         state: stores the membership.
         group: owns the background tasks.
     """
@@ -97,7 +97,7 @@ class ClusterNode:
         self._channels = ManagerChannels(self._certificates.source, SESSION_OPTIONS)
         self._session_identity: Identity | None = None
         self.manager: ManagerRunner | None = None
-        self._page = PageSocket(gateway, options.run_dir, options.page)
+        self._web_ui = WebUiSocket(gateway, options.run_dir, options.web_ui)
         self.agent = Agent(membership, options, dial=self._dial, node=self, gateway=gateway)
         self._tasks: list[asyncio.Task[None]] = []
         self._starting: asyncio.Task[None] | None = None
@@ -190,7 +190,7 @@ class ClusterNode:
         """Stops the agent and the manager. Containers and the keeper keep running."""
         self._is_stopped = True
         await self._wait_until_started()
-        self._page.close()
+        self._web_ui.close()
         tasks, self._tasks = self._tasks, []
         for task in reversed(tasks):
             task.cancel()
@@ -377,7 +377,7 @@ class ClusterNode:
                 self._start_manager(ManagerStartup())
             elif identity.role is CertificateRole.WORKER and self.manager is not None:
                 log.info("node.demoted", node=self.membership.node_id)
-                self._page.close()
+                self._web_ui.close()
                 await self.manager.stop()
                 self.manager = None
                 await asyncio.to_thread(shutil.rmtree, self._options.state_dir / "manager", ignore_errors=True)
@@ -397,7 +397,7 @@ class ClusterNode:
             other_managers=tuple(address for address in self.membership.managers if address != own),
             client_certificate=(self.membership.datastore_cert_file, self.membership.datastore_key_file),
         )
-        self._page.open(self.membership.host)
+        self._web_ui.open(self.membership.host)
         self.manager = ManagerRunner(settings, startup, self._group)
 
     def _ensure_keeper(self) -> None:

@@ -14,7 +14,7 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
-from orch_agent.gateway.page_socket import PageOptions
+from orch_agent.gateway.web_ui_socket import WebUiOptions
 from orch_agent.host.cdi import DEFAULT_DIRECTORIES
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
@@ -76,7 +76,7 @@ class DaemonOptions:
     docker_tls_names: tuple[str, ...] = ()
     forwarding: ForwardingMode = ForwardingMode.AUTO
     local_clients: tuple[str, ...] = ()
-    page: PageOptions = field(default_factory=PageOptions)
+    web_ui: WebUiOptions = field(default_factory=WebUiOptions)
 
     @property
     def is_rootless(self) -> bool:
@@ -199,30 +199,30 @@ def _add_retention_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _page_url(text: str) -> str:
+def _web_ui_url(text: str) -> str:
     """Returns a URL in the form that browsers send as the origin."""
     if text and not re.fullmatch(r"https://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?/?", text.lower()):
         raise argparse.ArgumentTypeError("write https://HOST or https://HOST:PORT, without a path")
     return text.lower().removesuffix("/").removesuffix(":443")
 
 
-def _add_page_options(parser: argparse.ArgumentParser) -> None:
+def _add_web_ui_options(parser: argparse.ArgumentParser) -> None:
     def add(flag: str, metavar: str, text: str, parse: Any, default: str = "") -> None:
         variable = "ORCHD_" + flag.removeprefix("--").replace("-", "_").upper()
         value = os.environ.get(variable) or default
         parser.add_argument(flag, type=parse, default=value, metavar=metavar, help=f"{text}; also set by {variable}")
 
     def address(text: str) -> Address | None:
-        return None if text == "off" else _listen_address(text, defaults.PAGE_PORT)
+        return None if text == "off" else _listen_address(text, defaults.WEB_UI_PORT)
 
-    text = f"where a manager serves the web page (127.0.0.1:{defaults.PAGE_PORT}), or 'off'; only TLS off loopback"
+    text = f"where a manager serves the web UI (127.0.0.1:{defaults.WEB_UI_PORT}), or 'off'; only TLS off loopback"
     add("--ui", "HOST[:PORT]", text, address, "127.0.0.1" if os.geteuid() == 0 else "off")
-    add("--ui-url", "URL", "the address that browsers use, such as that of a proxy", _page_url)
-    add("--ui-cert", "FILE", "the page's TLS certificate (default: one from the cluster's CA)", str)
+    add("--ui-url", "URL", "the address that browsers use, such as that of a proxy", _web_ui_url)
+    add("--ui-cert", "FILE", "the web UI's TLS certificate (default: one from the cluster's CA)", str)
     add("--ui-key", "FILE", "the key of --ui-cert, if it is in a file of its own", str)
 
 
-def _page_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> PageOptions:
+def _web_ui_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> WebUiOptions:
     certificate = values.pop("ui_cert")
     key = values.pop("ui_key")
     if key and not certificate:
@@ -231,7 +231,7 @@ def _page_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> Pa
     url = values.pop("ui_url")
     files = tuple(str(Path(each).absolute()) for each in (certificate, key) if each)
     # In a rootless node's namespaces, orchd is root, but no browser reaches it.
-    return PageOptions(None if values["slirp_socket"] else address, url, files)
+    return WebUiOptions(None if values["slirp_socket"] else address, url, files)
 
 
 def denied_by_environment(environment: Mapping[str, str]) -> list[str]:
@@ -345,7 +345,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     _add_retention_options(parser)
     _add_docker_options(parser)
-    _add_page_options(parser)
+    _add_web_ui_options(parser)
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     # Internal: the rootless parent process passes this to the orchd inside the namespaces.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
@@ -370,7 +370,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")
     headroom_bytes = int(os.environ.get(POOL_HEADROOM_VARIABLE) or defaults.POOL_HEADROOM_BYTES)
     values["pool"] = PoolOptions(values.pop("btrfs_dir"), headroom_bytes)
-    values["page"] = _page_options(parser, values)
+    values["web_ui"] = _web_ui_options(parser, values)
     values["log_retention"] = Retention(values.pop("keep_logs"), values.pop("keep_logs_size"))
     as_root = os.geteuid() == 0
     if values["state_dir"] is None:

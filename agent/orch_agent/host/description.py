@@ -56,7 +56,7 @@ def describe_node(
     generic_resources: Iterable[types.GenericResource] = (),
     *,
     problems: Iterable[str] = (),
-    page_port: int = 0,
+    web_ui_port: int = 0,
     route_problem: str = "",
     cdi: Catalogue | None = None,
 ) -> objects.NodeDescription:
@@ -69,7 +69,7 @@ def describe_node(
         data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
         generic_resources: the resources that the node offers besides CPU and memory.
         problems: the reasons why the node currently cannot start tasks.
-        page_port: where the node serves the web page if it is a manager.
+        web_ui_port: where the node serves the web UI if it is a manager.
         route_problem: the reason why the node cannot serve routes.
         cdi: what its CDI specifications describe.
     """
@@ -95,7 +95,7 @@ def describe_node(
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,
         routes=host_routes(),
-        page_port=page_port,
+        web_ui_port=web_ui_port,
         route_problem=route_problem,
         devices=cdi.devices if cdi else (),
         device_problems=cdi.problems if cdi else (),

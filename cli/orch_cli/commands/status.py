@@ -111,7 +111,7 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
 
 def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
     document = asdict(problem) | {"severity": _STATUSES[problem.severity]}
-    del document["repair"]  # it is for the web page's button
+    del document["repair"]  # it is for the web UI's button
     del document["impact"]  # it is for selecting a stack's problems
     return document
 

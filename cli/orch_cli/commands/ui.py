@@ -1,4 +1,4 @@
-"""``orch ui``: opens the web page with a one-time code."""
+"""``orch ui``: opens the web UI with a one-time code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from orch import find_target
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
-from orch_playground import page
+from orch_playground import web_ui
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 
@@ -28,8 +28,8 @@ _OPEN_AND_REMOVE: Final = '"$1" -I -m webbrowser "$2" & sleep 30; rm -f "$0"'
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "If this machine cannot reach a manager's page, the command serves it, as with --local."
-    parser.add_argument("--local", action="store_true", help="serve the page on this machine until interrupted")
+    parser.epilog = "If this machine cannot reach a manager's web UI, the command serves it, as with --local."
+    parser.add_argument("--local", action="store_true", help="serve the web UI on this machine until interrupted")
     parser.add_argument("--port", type=int, default=0, help="port to serve it on; implies --local (default: any)")
     parser.add_argument("--no-browser", action="store_true", help="only print the address")
     parser.add_argument("--user", default="", metavar="NAME", help="print an address that signs in another user")
@@ -37,41 +37,41 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 async def _run(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        url = await cluster.page.url()
-        code = await cluster.page.issue_code(arguments.user)
+        url = await cluster.web_ui.url()
+        code = await cluster.web_ui.issue_code(arguments.user)
     target = find_target(arguments.host)
     is_remote = not isinstance(target, str)
     uses_certificate = not isinstance(target, str) and not target.ssh_url
     if arguments.local or arguments.port:
         url = ""
     elif isinstance(target, str):
-        if playground := page.playground_of(target):
-            url = page.start(playground)
+        if playground := web_ui.playground_of(target):
+            url = web_ui.start(playground)
     elif _is_loopback(url) and not arguments.user:
         url = ""  # this machine cannot reach a remote manager's loopback address
     if url:
         _show(url, code, arguments, "MANAGER" if is_remote else _this_machine())
     elif uses_certificate and arguments.user:
-        why = "a page that runs with your certificate serves only you"
-        raise CliError(f"cannot make an address for {arguments.user}", why, "use a manager's page: see orchd --ui")
+        why = "a web UI that runs with your certificate serves only you"
+        raise CliError(f"cannot make an address for {arguments.user}", why, "use a manager's web UI: see orchd --ui")
     else:
         _serve(code, arguments)
     return EXIT_OK
 
 
 def _serve(code: str, arguments: argparse.Namespace) -> None:
-    """Replaces this process with one that serves the page."""
+    """Replaces this process with one that serves the web UI."""
     if sys.platform == "win32":
-        raise CliError("cannot serve the page on Windows", "", "let a manager serve it: see orchd --ui")
+        raise CliError("cannot serve the web UI on Windows", "", "let a manager serve it: see orchd --ui")
     try:
         listening = socket.create_server(("127.0.0.1", arguments.port))
     except (OSError, OverflowError) as error:
         why = os.strerror(error.errno or 0) if isinstance(error, OSError) else "there is no such port"
-        raise CliError(f"cannot serve the page on port {arguments.port}", why, "choose another --port") from error
+        raise CliError(f"cannot serve the web UI on port {arguments.port}", why, "choose another --port") from error
     _show(f"http://127.0.0.1:{listening.getsockname()[1]}", code, arguments, _this_machine())
-    note("This command serves the page. Press Ctrl-C to stop it.")
+    note("This command serves the web UI. Press Ctrl-C to stop it.")
     os.dup2(listening.fileno(), 0)
-    os.execv(sys.executable, page.page_command(f"--host={arguments.host}"))  # noqa: S606 - orch's own module
+    os.execv(sys.executable, web_ui.web_ui_command(f"--host={arguments.host}"))  # noqa: S606 - orch's own module
 
 
 def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> None:

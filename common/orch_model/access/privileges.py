@@ -53,7 +53,7 @@ _DANGEROUS_CAPABILITIES: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
-#: On the host's network, these capabilities read or divert the node's traffic, such as the tokens of the web page.
+#: On the host's network, these capabilities read or divert the node's traffic, such as the tokens of the web UI.
 HOST_TRAFFIC: Final = frozenset({f"{CAPABILITY}NET_ADMIN", f"{CAPABILITY}NET_RAW"})
 #: The network features (see `orch_model.network.features`) that are also privileges.
 _NETWORK_PRIVILEGES: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)

@@ -74,7 +74,7 @@ CERTIFICATE_LIFETIME: Final = Number(
 SECRET: Final = Data(defaults.SECRET_BYTES - 1)
 CONFIG: Final = Data(defaults.CONFIG_BYTES - 1)
 USAGE_SAMPLES: Final = Data(4 * defaults.USAGE_STEPS)
-SESSION_TOKENS: Final = Many(2 * defaults.PAGE_SESSIONS, WORD)
+SESSION_TOKENS: Final = Many(2 * defaults.WEB_UI_SESSIONS, WORD)
 
 # The leader looks up each volume that a node names, so it accepts only what a disk can have.
 VOLUME: Final = Name(VOLUME_NAME)

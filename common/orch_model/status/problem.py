@@ -22,7 +22,7 @@ class Severity(IntEnum):
 
 
 class RepairKind(StrEnum):
-    """What a repair does. The values are the names of the web page's actions."""
+    """What a repair does. The values are the names of the web UI's actions."""
 
     ROLL_BACK_SERVICE = "rollback-service"
     ROLL_BACK_STACK = "rollback-stack"
@@ -82,7 +82,7 @@ class ClusterProblem:
     stack: str = ""
     #: The ID of the task that `cause` and `output` are about, if any.
     task_id: str = ""
-    #: The change that `advice` or `command` proposes, if the web page can make it.
+    #: The change that `advice` or `command` proposes, if the web UI can make it.
     repair: Repair | None = field(default=None, kw_only=True)
     #: The stacks that it affects from outside, if any.
     impact: Impact | None = field(default=None, kw_only=True)
@@ -92,7 +92,7 @@ class ClusterProblem:
         return (self.kind, self.name) == (kind, name)
 
     def affected(self, stacks: AbstractSet[str]) -> AbstractSet[str]:
-        """Returns those of the named stacks whose status, page and notifications have this problem."""
+        """Returns those of the named stacks whose status, web UI and notifications have this problem."""
         if self.impact is None:
             return stacks & {self.stack}
         if self.impact.stacks is None:

@@ -1,1 +1,1 @@
-"""The web page: its files, sign-in, and the calls that it makes over a WebSocket."""
+"""The web UI: its files, sign-in, and the calls that it makes over a WebSocket."""

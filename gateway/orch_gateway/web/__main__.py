@@ -1,4 +1,4 @@
-"""Serves the page for ``orch ui --local`` and for a playground. Standard input is the listening socket."""
+"""Serves the web UI for ``orch ui --local`` and for a playground. Standard input is the listening socket."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from orch import Context, OrchError, connect, find_target
-from orch_gateway.web.app import PageServer
+from orch_gateway.web.app import WebUiServer
 from orch_gateway.web.origins import Origins
 from orch_gateway.web.sessions import Sessions
 from orch_support import loggers
@@ -22,7 +22,7 @@ _SIGN_OUT_S: Final = 3.0
 _ACCEPT_RETRY_S: Final = 0.1
 
 
-async def _accept(listening: socket.socket, page: PageServer) -> None:
+async def _accept(listening: socket.socket, server: WebUiServer) -> None:
     async with TaskGroup() as connections:
         while True:
             try:
@@ -30,7 +30,7 @@ async def _accept(listening: socket.socket, page: PageServer) -> None:
             except OSError:  # too many open files
                 await asyncio.sleep(_ACCEPT_RETRY_S)
             else:
-                connections.create_task(page.serve(client))
+                connections.create_task(server.serve(client))
                 await asyncio.sleep(0)  # sock_accept does not yield while clients are waiting
 
 
@@ -38,19 +38,19 @@ async def _serve(listening: socket.socket, options: argparse.Namespace) -> None:
     target = options.sockets or find_target(options.host)
     async with connect(target) as client:
         sessions = Sessions(client, has_certificate=isinstance(target, Context) and not target.ssh_url)
-        page = PageServer(sessions, Origins())
-        tokens = page.tokens = set()
-        async with page.running():
-            accepting = asyncio.create_task(_accept(listening, page))
+        server = WebUiServer(sessions, Origins())
+        tokens = server.tokens = set()
+        async with server.running():
+            accepting = asyncio.create_task(_accept(listening, server))
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 asyncio.get_running_loop().add_signal_handler(number, accepting.cancel)
             await asyncio.wait({accepting})
         # Any local user may take the port now, and open pages would send their tokens there.
         with suppress(OrchError, TimeoutError):
             async with asyncio.timeout(_SIGN_OUT_S):
-                for token, status in zip(tokens, await sessions.page.sessions(tokens, stale=True), strict=True):
+                for token, status in zip(tokens, await sessions.web_ui.sessions(tokens, stale=True), strict=True):
                     if not status.reason:
-                        await sessions.page.sign_out(token, "127.0.0.1")
+                        await sessions.web_ui.sign_out(token, "127.0.0.1")
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The actions of the page. Each one is previewed with the manager's dry run, and runs only as it was previewed."""
+"""The actions of the web UI. Each one is previewed with the manager's dry run, and runs only as it was previewed."""
 
 from __future__ import annotations
 

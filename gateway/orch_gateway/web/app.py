@@ -1,4 +1,4 @@
-"""Serves the page: its files, sign-in, sign-out and the WebSocket. It shares no route with the Docker API."""
+"""Serves the web UI: its files, sign-in, sign-out and the WebSocket. It shares no route with the Docker API."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from aiohttp.typedefs import Handler
 
 from orch import InvalidArgument, OrchError, ResourceExhausted, Unauthenticated
 from orch_gateway.web import restores
-from orch_gateway.web.certificate import PageCertificate
-from orch_gateway.web.connection import PageConnection
+from orch_gateway.web.certificate import WebUiCertificate
+from orch_gateway.web.connection import WebUiConnection
 from orch_gateway.web.feed import Feeds
 from orch_gateway.web.files import serve_file
 from orch_gateway.web.origins import SECURITY_HEADERS, Origins
@@ -41,17 +41,17 @@ _CLOSE_REASON_BYTES: Final = 123  # RFC 6455, 5.5
 _STATUSES: Final = {InvalidArgument: 400, Unauthenticated: 401, ResourceExhausted: 429}
 
 
-class PageServer:
-    """The HTTP server of the page. Its owner accepts the connections."""
+class WebUiServer:
+    """The HTTP server of the web UI. Its owner accepts the connections."""
 
-    def __init__(self, sessions: Sessions, origins: Origins, certificate: PageCertificate | None = None) -> None:
+    def __init__(self, sessions: Sessions, origins: Origins, certificate: WebUiCertificate | None = None) -> None:
         self._certificate = certificate
         self._sessions = sessions
         self._origins = origins
         self._feeds = Feeds()
         self._guesses = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)
         #: The connections that are not signed in, oldest first.
-        self._anonymous: dict[PageConnection, None] = {}
+        self._anonymous: dict[WebUiConnection, None] = {}
         #: If it is a set, it collects the tokens of the sessions that begin here.
         self.tokens: set[str] | None = None
         app = web.Application(middlewares=[self._guard], client_max_size=_SIGN_IN_BYTES)
@@ -81,7 +81,7 @@ class PageServer:
         assert self._runner.server is not None
         with client, suppress(OSError):
             async with asyncio.timeout(None) as deadline:
-                connection = PageConnection(self._runner.server, client.getpeername()[0], deadline)
+                connection = WebUiConnection(self._runner.server, client.getpeername()[0], deadline)
                 self._anonymous[connection] = None
                 try:
                     self._make_room()
@@ -96,7 +96,7 @@ class PageServer:
 
     def _make_room(self) -> None:
         """Drops old connections instead of refusing new ones, so that idle connections cannot lock anyone out."""
-        if len(self._anonymous) > defaults.PAGE_ANONYMOUS_CONNECTIONS:
+        if len(self._anonymous) > defaults.WEB_UI_ANONYMOUS_CONNECTIONS:
             ((busiest, _),) = Counter(each.host for each in self._anonymous).most_common(1)
             oldest = next(each for each in self._anonymous if each.host == busiest)
             del self._anonymous[oldest]
@@ -105,7 +105,7 @@ class PageServer:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        cast("PageConnection", request.protocol).allow()
+        cast("WebUiConnection", request.protocol).allow()
         self._origins.check_host(request)
         if request.match_info.handler is not serve_file:
             self._origins.check_origin(request)
@@ -118,7 +118,7 @@ class PageServer:
     async def _sign_in(self, request: web.Request) -> web.Response:
         code = _secret(await request.read(), "code")
         self._count_guess(request, 1)
-        token = await self._sessions.page.sign_in(code, _address(request))
+        token = await self._sessions.web_ui.sign_in(code, _address(request))
         self._count_guess(request, -1)
         if self.tokens is not None:
             self.tokens.add(token)
@@ -127,7 +127,7 @@ class PageServer:
     async def _sign_out(self, request: web.Request) -> web.Response:
         token = _secret(await request.read(), "token")
         self._count_guess(request, 1)
-        await self._sessions.page.sign_out(token, _address(request))
+        await self._sessions.web_ui.sign_out(token, _address(request))
         return web.json_response({})
 
     def _count_guess(self, request: web.Request, cost: int) -> None:
@@ -139,7 +139,7 @@ class PageServer:
     async def _socket(self, request: web.Request) -> web.WebSocketResponse:
         """Serves a page whose first message holds its token. No cookie is involved, since ports share cookies."""
         page = web.WebSocketResponse(max_msg_size=defaults.GATEWAY_BODY_BYTES, heartbeat=_HEARTBEAT_S, timeout=1)
-        connection = cast("PageConnection", request.protocol)
+        connection = cast("WebUiConnection", request.protocol)
         connection.allow(_SIGN_IN_BYTES)
         await page.prepare(request)
         try:

@@ -37,7 +37,7 @@ _log = loggers.get("gateway")
 #: What a call is taken to cost, apart from its `metered` blocks.
 _CALL_S: Final = 0.002
 #: These three are by user, because one can open many pages.
-_cpu_s: Final = RateLimit(defaults.PAGE_USER_CPU_PERCENT / 100, 1)
+_cpu_s: Final = RateLimit(defaults.WEB_UI_USER_CPU_PERCENT / 100, 1)
 _turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
 _held_bytes: Final[Counter[str]] = Counter()
 
@@ -75,7 +75,7 @@ class Call:
     feed: Feed
     arguments: Mapping[str, Any]
     #: The JSON values that the browser sends during the call. The call fails if it lets the queue fill up.
-    inputs: asyncio.Queue[Any] = field(default_factory=lambda: asyncio.Queue(defaults.PAGE_CALL_INPUTS))
+    inputs: asyncio.Queue[Any] = field(default_factory=lambda: asyncio.Queue(defaults.WEB_UI_CALL_INPUTS))
 
     def text(self, name: str) -> str:
         """Returns a string argument, or an empty string if it is absent."""
@@ -167,7 +167,7 @@ class CallServer:
     async def _receive(self, request: Json, size: int) -> None:
         number = request["id"]
         user = self._viewer.principal
-        has_room = _held_bytes[user.name] + size <= defaults.PAGE_USER_BYTES
+        has_room = _held_bytes[user.name] + size <= defaults.WEB_UI_USER_BYTES
         if running := self._running.get(number):
             call, task = running
             if "input" not in request:
@@ -182,8 +182,8 @@ class CallServer:
                 call.inputs.put_nowait(request["input"])
         elif "call" not in request:
             return  # input for a call that has just ended
-        elif len(self._running) >= defaults.PAGE_CALLS:
-            why = f"this page already has {defaults.PAGE_CALLS} requests in progress"
+        elif len(self._running) >= defaults.WEB_UI_CALLS:
+            why = f"this page already has {defaults.WEB_UI_CALLS} requests in progress"
             await self._fail(number, ResourceExhausted("cannot serve the request", why, "reload the page"))
         elif not has_room:
             why = "your requests in progress are too large"
@@ -229,7 +229,7 @@ class CallServer:
         principal = self._viewer.principal
         if not principal.role.includes(route.role):
             with suppress(OrchError):
-                await self._viewer.client.cluster.report_refusal(f"request {name} on the page", name, Denial.ROLE)
+                await self._viewer.client.cluster.report_refusal(f"request {name} in the web UI", name, Denial.ROLE)
             why = f"it needs the role {route.role}, and {principal.name} has the role {principal.role}"
             raise PermissionDenied("the request is denied", why, "ask an admin for that role")
         return route

@@ -1,4 +1,4 @@
-"""The page's TLS certificate: from files, or else from the cluster's CA."""
+"""The web UI's TLS certificate: from files, or else from the cluster's CA."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Loaded(NamedTuple):
     reload_at_s: float
 
 
-class PageCertificate:
+class WebUiCertificate:
     """Loads the certificate, and notices when it is replaced.
 
     Args:
@@ -51,7 +51,7 @@ class PageCertificate:
                     context.load_cert_chain(certificate, key[0] if key else None, password="")
                 except OSError as error:
                     advice = "check --ui-cert and --ui-key"
-                    raise FailedPrecondition("cannot load the page's certificate", str(error), advice) from error
+                    raise FailedPrecondition("cannot load the web UI's certificate", str(error), advice) from error
                 self._contexts[local_address] = _Loaded(context, time.monotonic() + _RELOAD_S)
             return self._contexts[local_address].context
 
@@ -60,6 +60,6 @@ class PageCertificate:
         issued = await self._sockets.client().cluster.issue_server_certificate(*names, for_browsers=True)
         digest = hashlib.sha256(issued.roots_pem + " ".join(names).encode()).hexdigest()
         path = self._sockets.manager_socket.with_name(f"page-{digest[:16]}.pem")
-        if not path.exists() or time.time() - path.stat().st_mtime > defaults.PAGE_CERTIFICATE_MS / 1000 / 2:
+        if not path.exists() or time.time() - path.stat().st_mtime > defaults.WEB_UI_CERTIFICATE_MS / 1000 / 2:
             write_file(path, issued.key_pem + issued.certificate_pem)
         return path

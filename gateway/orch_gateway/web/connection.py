@@ -9,7 +9,7 @@ from aiohttp import web
 from orch_proto import defaults
 
 
-class PageConnection(web.RequestHandler):
+class WebUiConnection(web.RequestHandler):
     """Closes itself when its peer sends more than it was allowed.
 
     Args:
@@ -28,7 +28,7 @@ class PageConnection(web.RequestHandler):
         self.allow()
 
     def allow(
-        self, size: float = defaults.PAGE_REQUEST_BYTES, seconds: float = defaults.PAGE_REQUEST_MS / 1000
+        self, size: float = defaults.WEB_UI_REQUEST_BYTES, seconds: float = defaults.WEB_UI_REQUEST_MS / 1000
     ) -> None:
         """Sets how much more the peer may send, and for how long it may stay. Both may be infinite."""
         self._allowed_bytes = size

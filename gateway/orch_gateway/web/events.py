@@ -35,7 +35,7 @@ async def _events(call: Call) -> AsyncGenerator[Json]:
     where: Json = {key: value for key in ("stack", "service", "node") if (value := call.text(key))}
     level = EventLevel.ValueType(call.integer("level", EVENT_LEVEL_FAILURE))
     read = partial(call.client.cluster.events, min_level=level, **where)
-    last = call.integer("last", 10 * defaults.PAGE_EVENTS) or defaults.PAGE_EVENTS
+    last = call.integer("last", 10 * defaults.WEB_UI_EVENTS) or defaults.WEB_UI_EVENTS
     started_ms = now_unix_ms()
     stored = read(since_unix_ms=call.integer("since"), until_unix_ms=call.integer("until"), last=last, follow=False)
     rows: list[Json] = []
@@ -66,7 +66,9 @@ async def _releases(call: Call) -> AsyncGenerator[Json]:
     # The name has an index, and the ID leaves out the tasks.
     name = call.feed.snapshot().services_and_containers[service_id].spec.annotations.name
     yield {"releases": []}
-    events = call.client.cluster.events(since_unix_ms=since_ms, last=defaults.PAGE_EVENTS, service=name, id=service_id)
+    events = call.client.cluster.events(
+        since_unix_ms=since_ms, last=defaults.WEB_UI_EVENTS, service=name, id=service_id
+    )
     async with aclosing(events):
         async for event in events:
             is_bookkeeping = event.action == "updated" and event.level == EVENT_LEVEL_DETAIL

@@ -1,4 +1,4 @@
-"""Explanations for the page. They come from the feed, so only an autoscaled service's usage costs a call."""
+"""Explanations for the web UI. They come from the feed, so only an autoscaled service's usage costs a call."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.clock import now_unix_ms
 
 _log = loggers.get("gateway")
-_CONFIRM_S: Final = defaults.PAGE_CONFIRM_MS / 1000
+_CONFIRM_S: Final = defaults.WEB_UI_CONFIRM_MS / 1000
 _RETRY_S: Final = 0.5
 #: The pause between updates grows with their cost, so that they take about this share of a core.
 _CPU_SHARE: Final = 0.06
@@ -48,7 +48,7 @@ class Feed:
         self._copy = client.cluster.watched_copy(*_KINDS, brief=True, stale=True)
         #: The tasks by service. Snapshots share the groups, so the first change after one copies its group.
         self._groups: dict[str, dict[str, Task]] = {}
-        self._events: deque[ClusterEvent] = deque(maxlen=defaults.PAGE_EVENTS)
+        self._events: deque[ClusterEvent] = deque(maxlen=defaults.WEB_UI_EVENTS)
         self._info = ClusterInfoResponse()
         #: Why the copy may be out of date, by the activity that has failed.
         self._failures: dict[str, str] = {}
@@ -72,7 +72,7 @@ class Feed:
         return self._snapshot if self._version else await self.next_snapshot()
 
     async def next_snapshot(self) -> Snapshot:
-        """Waits for the next update. There is one after each change, and at least every `PAGE_CONFIRM_MS`."""
+        """Waits for the next update. There is one after each change, and at least every `WEB_UI_CONFIRM_MS`."""
         await self._published.wait()
         return self._snapshot
 
@@ -104,7 +104,7 @@ class Feed:
             except OrchError as error:
                 self._report(name, error.why or error.what)
             except Exception as error:
-                _log.exception("page.feed_failed", error, activity=name)
+                _log.exception("ui.feed_failed", error, activity=name)
                 self._report(name, _GATEWAY_FAILED)
             await asyncio.sleep(_RETRY_S)
 
@@ -158,7 +158,9 @@ class Feed:
     async def _follow_events(self) -> None:
         """Reads the past ones first. That call ends, which shows that events arrive even if there are none."""
         for follow in (False, True):
-            events = self.client.cluster.events(last=defaults.PAGE_EVENTS, min_level=EVENT_LEVEL_CHANGE, follow=follow)
+            events = self.client.cluster.events(
+                last=defaults.WEB_UI_EVENTS, min_level=EVENT_LEVEL_CHANGE, follow=follow
+            )
             known = {event.SerializeToString(deterministic=True) for event in self._events}
             async with aclosing(events):
                 async for event in events:

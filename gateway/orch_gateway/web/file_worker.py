@@ -39,8 +39,8 @@ if __name__ == "__main__":
     for limit, value in (
         (resource.RLIMIT_NOFILE, 0),  # even a bug in the loader cannot open a file
         (resource.RLIMIT_CORE, 0),
-        (resource.RLIMIT_AS, defaults.PAGE_FILE_MEMORY_BYTES),
-        (resource.RLIMIT_CPU, defaults.PAGE_FILE_TIMEOUT_MS // 1000),  # in case the gateway has died
+        (resource.RLIMIT_AS, defaults.WEB_UI_FILE_MEMORY_BYTES),
+        (resource.RLIMIT_CPU, defaults.WEB_UI_FILE_TIMEOUT_MS // 1000),  # in case the gateway has died
     ):
         if limit != resource.RLIMIT_AS or sys.platform == "linux":  # macOS rejects that limit
             resource.setrlimit(limit, (value, value))

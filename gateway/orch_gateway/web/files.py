@@ -1,4 +1,4 @@
-"""The page's files. Each is compressed when it is first requested."""
+"""The web UI's files. Each is compressed when it is first requested."""
 
 from __future__ import annotations
 

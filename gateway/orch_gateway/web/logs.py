@@ -25,13 +25,13 @@ _PAUSE_S: Final = 0.1
 
 
 class _Backlog:
-    """The newest lines that the page has not received yet, oldest first."""
+    """The newest lines that the web UI has not received yet, oldest first."""
 
     def __init__(self) -> None:
         self.rows: list[Json] = []
         #: The manager's remarks about nodes whose lines do not arrive, by node ID.
         self.silent: dict[str, str] = {}
-        #: Other remarks about missing lines, by service or node. The page does not retry for those.
+        #: Other remarks about missing lines, by service or node. The web UI does not retry for those.
         self.gaps: dict[str, str] = {}
         #: The tasks and streams whose current line was cut.
         self._cut: set[tuple[str, str]] = set()
@@ -49,7 +49,7 @@ class _Backlog:
                     self._add(line)
                 self.changed.set()
                 self.rows.sort(key=itemgetter("at"))
-                excess = len(self.rows) - defaults.PAGE_LOG_LINES
+                excess = len(self.rows) - defaults.WEB_UI_LOG_LINES
                 if excess > 1:  # The remark that replaces them takes a row itself.
                     skipped = sum(row.get("skipped", 1) for row in self.rows[:excess])
                     self.rows[:excess] = [{"at": self.rows[excess - 1]["at"], "skipped": skipped}]
@@ -73,7 +73,7 @@ class _Backlog:
                 self.gaps[f"{line.service_name}@{line.node_hostname}"] = data.decode(errors="replace")
             return
         is_rest = source in self._cut
-        is_long = len(data) > defaults.PAGE_LOG_LINE_BYTES
+        is_long = len(data) > defaults.WEB_UI_LOG_LINE_BYTES
         if data.endswith(b"\n"):
             self._cut.discard(source)
         elif is_long:
@@ -84,18 +84,21 @@ class _Backlog:
             self._cut -= {(line.task_id, "stdout"), (line.task_id, "stderr")}
             self.rows.append(row | {"skipped": line.skipped})
         elif not is_rest:
-            text = data[: defaults.PAGE_LOG_LINE_BYTES].decode(errors="replace").rstrip("\r\n")
+            text = data[: defaults.WEB_UI_LOG_LINE_BYTES].decode(errors="replace").rstrip("\r\n")
             self.rows.append(row | {"text": text, "cut": is_long})
 
 
 async def _logs(call: Call) -> AsyncGenerator[Json | str]:
-    """Yields the gateway's time, and then lines, which the page confirms. After an outage the page resumes the call."""
+    """Yields the gateway's time, and then lines, which the web UI confirms.
+
+    After an outage the web UI resumes the call.
+    """
     yield {"now": now_unix_ms(), "overlap": LOG_OVERLAP_MS}
     batches = call.client.tasks.log_batches(
         *call.texts("targets"),
         stack=call.text("stack"),
         follow=not call.flag("once"),
-        tail=call.integer("tail", defaults.PAGE_LOG_LINES),
+        tail=call.integer("tail", defaults.WEB_UI_LOG_LINES),
         since_unix_ms=call.integer("since"),
         until_unix_ms=call.integer("until"),
         grep=call.text("grep"),
@@ -115,7 +118,7 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
             message = backlog.take()
             yield message
             await call.inputs.get()  # so that lines never queue up before the answers to other calls
-            await asyncio.sleep(len(message) / defaults.PAGE_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
+            await asyncio.sleep(len(message) / defaults.WEB_UI_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
         filling.result()
         yield {"ended": True}
     finally:

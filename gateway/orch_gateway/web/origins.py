@@ -1,4 +1,4 @@
-"""Keeps other sites out of the page, and the page away from other sites."""
+"""Keeps other sites out of the web UI, and the web UI away from other sites."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ SECURITY_HEADERS: Final = {
 
 
 class Origins:
-    """The addresses under which the page may be opened.
+    """The addresses under which the web UI may be opened.
 
     Args:
         names: the DNS names of this machine.
-        public_url: the origin of a proxy in front of the page, or an empty string.
+        public_url: the origin of a proxy in front of the web UI, or an empty string.
     """
 
     def __init__(self, names: Iterable[str] = (), public_url: str = "") -> None:
@@ -43,12 +43,12 @@ class Origins:
             try:
                 ipaddress.ip_address(name)
             except ValueError:
-                text = "orch does not serve its page under this name. Use an IP address, or set orchd's --ui-url.\n"
+                text = "orch does not serve its web UI under this name. Use an IP address, or set orchd's --ui-url.\n"
                 text += "A proxy must pass on the browser's Host header.\n"
                 raise web.HTTPMisdirectedRequest(text=text) from None
 
     def check_origin(self, request: web.Request) -> None:
-        """Refuses a request that the page itself has not made. Another port of this host is another site."""
+        """Refuses a request that the web UI itself has not made. Another port of this host is another site."""
         origin = request.headers.get("Origin")
         if not origin or origin not in (f"{request.scheme}://{request.host}", self._public_url):
             raise web.HTTPForbidden(text="The request comes from another site. Behind a proxy, set orchd's --ui-url.\n")

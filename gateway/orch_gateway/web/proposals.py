@@ -1,4 +1,4 @@
-"""What an action of the page is about, and what it would do."""
+"""What an action of the web UI is about, and what it would do."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Target:
 
     @property
     def state(self) -> str:
-        """A token that the page sends back, to prove that it has seen the object as it is now."""
+        """A token that the web UI sends back, to prove that it has seen the object as it is now."""
         digest = hashlib.sha256(self.item.id.encode() + self.spec.SerializeToString(deterministic=True))
         return f"{self.version}:{digest.hexdigest()[:16]}"
 
@@ -49,7 +49,7 @@ class Proposal:
 
     @property
     def digest(self) -> str:
-        """A token that the page sends back, to prove that it has seen these `terms`. Empty if there are none."""
+        """A token that the web UI sends back, to prove that it has seen these `terms`. Empty if there are none."""
         return hashlib.sha256(repr(self.terms).encode()).hexdigest()[:16] if self.terms else ""
 
 

@@ -55,7 +55,7 @@ class RunningRestore:
     def _end(self, _task: object) -> None:
         _running.remove(self)
         if not self.task.cancelled() and (error := self.task.exception()):
-            _log.warning("page.restore_failed", volume=self.volumes[0], reason=error)
+            _log.warning("ui.restore_failed", volume=self.volumes[0], reason=error)
 
 
 def check_not_running(volume: str) -> None:

@@ -1,4 +1,4 @@
-"""Turns objects into the small rows that the page draws, and finds the rows that have changed."""
+"""Turns objects into the small rows that the web UI draws, and finds the rows that have changed."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def _with_changed_memory_kills(old: Snapshot, new: Snapshot) -> set[str]:
 
 
 def _compact(**fields: object) -> Json:
-    """Returns the fields that are set. The page treats the others as empty."""
+    """Returns the fields that are set. The web UI treats the others as empty."""
     return {key: value for key, value in fields.items() if value}
 
 
@@ -365,7 +365,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
 
 
 def event_row(event: ClusterEvent) -> Json:
-    """Returns an event as the page shows it."""
+    """Returns an event as the web UI shows it."""
     return _compact(
         at=event.timestamp_unix_ms,
         position=event.position,

@@ -24,7 +24,7 @@ class Sessions:
     def __init__(self, client: Client, *, has_certificate: bool) -> None:
         self._client = client
         self._has_certificate = has_certificate
-        self.page = client.for_page().page
+        self.web_ui = client.for_web_ui().web_ui
         #: The token and the user of each open page, by the future that receives why its session has ended.
         self._open: dict[asyncio.Future[str], tuple[str, str]] = {}
         self._has_opened = asyncio.Event()
@@ -35,15 +35,15 @@ class Sessions:
         Raises:
             Unauthenticated: the session has ended.
         """
-        (status,) = await self.page.sessions([token])
+        (status,) = await self.web_ui.sessions([token])
         if status.reason:
             raise Unauthenticated("you are signed out", status.reason)
         session = status.session
         user = Principal(session.user, UserRole(session.role), session.team, address, session.serial)
         if self._has_certificate:
-            return Viewer(user, self._client.for_page(), self._client.for_page())
+            return Viewer(user, self._client.for_web_ui(), self._client.for_web_ui())
         feed = replace(user, name=f"page:{user.team}", address="", serial="")
-        return Viewer(user, self._client.for_page(user), self._client.for_page(feed))
+        return Viewer(user, self._client.for_web_ui(user), self._client.for_web_ui(feed))
 
     @contextmanager
     def watching(self, token: str, user: str) -> Iterator[asyncio.Future[str]]:
@@ -52,7 +52,7 @@ class Sessions:
         Raises:
             ResourceExhausted: the user has too many open pages.
         """
-        if sum(name == user for _, name in self._open.values()) >= defaults.PAGE_USER_SOCKETS:
+        if sum(name == user for _, name in self._open.values()) >= defaults.WEB_UI_USER_SOCKETS:
             raise ResourceExhausted("cannot connect", f"{user} has too many open pages", "close some")
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._open[ended] = token, user
@@ -78,6 +78,6 @@ class Sessions:
 
     async def _end_reasons(self, tokens: list[str]) -> list[str]:
         try:
-            return [status.reason for status in await self.page.sessions(tokens, stale=True)]
+            return [status.reason for status in await self.web_ui.sessions(tokens, stale=True)]
         except Unauthenticated as error:  # the gateway's own certificate
             return [error.why] * len(tokens)

@@ -1,6 +1,6 @@
 """A shell in a task. Each side confirms the other's messages, and stops sending while too many are unconfirmed.
 
-The page sends ``{"keys": BASE64}``, ``{"size": [ROWS, COLUMNS]}`` and ``{"shown": true}``. It receives ``command``,
+The web UI sends ``{"keys": BASE64}``, ``{"size": [ROWS, COLUMNS]}`` and ``{"shown": true}``. It receives ``command``,
 ``output``, ``written`` and finally ``exit``.
 """
 
@@ -17,7 +17,7 @@ from typing import Final
 from orch import FailedPrecondition, InvalidArgument, Process, UserRole
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
-from orch_proto.defaults import PAGE_SHELL_WINDOW
+from orch_proto.defaults import WEB_UI_SHELL_WINDOW
 
 _LARGEST_SIZE: Final = 2000
 _MESSAGE_BYTES: Final = 4096
@@ -52,11 +52,11 @@ class _Relay:
     def __init__(self, call: Call, process: Process) -> None:
         self._call = call
         self._process = process
-        self._keys: asyncio.Queue[bytes] = asyncio.Queue(PAGE_SHELL_WINDOW)
+        self._keys: asyncio.Queue[bytes] = asyncio.Queue(WEB_UI_SHELL_WINDOW)
         self._output = bytearray()
-        #: How many messages with output the page has yet to confirm.
+        #: How many messages with output the web UI has yet to confirm.
         self._unshown = 0
-        #: How many messages with keys have been written to the process, but not confirmed to the page.
+        #: How many messages with keys have been written to the process, but not confirmed to the web UI.
         self._written = 0
         self._skip_until_s = 0.0
         self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
@@ -71,7 +71,7 @@ class _Relay:
                 if self._written:
                     self._written -= 1
                     yield {"written": True}
-                elif self._output and (self._unshown < PAGE_SHELL_WINDOW or reader.done()):
+                elif self._output and (self._unshown < WEB_UI_SHELL_WINDOW or reader.done()):
                     data, self._output = self._output[:_MESSAGE_BYTES], self._output[_MESSAGE_BYTES:]
                     self._unshown += 1
                     self._has_room.set()
@@ -92,7 +92,7 @@ class _Relay:
                     case {"keys": str(text)} if len(text) <= _BUFFER_BYTES:
                         keys = base64.b64decode(text)
                         self._keys.put_nowait(keys)
-                        if _INTERRUPT in keys and self._unshown >= PAGE_SHELL_WINDOW // 2:
+                        if _INTERRUPT in keys and self._unshown >= WEB_UI_SHELL_WINDOW // 2:
                             self._skip_until_s = time.monotonic() + _SKIP_S
                             self._has_room.set()
                     case {"size": [int(rows), int(columns)]} if 0 <= rows < 2**16 and 0 <= columns < 2**16:
@@ -101,7 +101,7 @@ class _Relay:
                         self._unshown = max(self._unshown - 1, 0)
                         self._has_news.set()
             except (ValueError, asyncio.QueueFull) as error:
-                raise InvalidArgument("the shell was closed", "the page sent an unexpected message") from error
+                raise InvalidArgument("the shell was closed", "the web UI sent an unexpected message") from error
 
     async def _write(self) -> None:
         while True:

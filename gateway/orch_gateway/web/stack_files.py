@@ -1,4 +1,4 @@
-"""Reads and writes the stack files of the page, in a child process with limited time and memory."""
+"""Reads and writes the stack files of the web UI, in a child process with limited time and memory."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def editable_text(user: str, stored: StackSpec, source: str) -> str:
 
 
 async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
-    """Loads a file from the page.
+    """Loads a file from the web UI.
 
     Raises:
         StackFileError: the file is not valid, or needs other files or variables.
@@ -73,7 +73,7 @@ def _exception_name(traceback: bytes) -> bytes:
 async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
     """Runs a job. A user has one at a time, so that nobody can take all the slots."""
     own = _turns.setdefault(user, asyncio.Semaphore())
-    shared = _turns.setdefault(None, asyncio.Semaphore(defaults.PAGE_FILE_JOBS))
+    shared = _turns.setdefault(None, asyncio.Semaphore(defaults.WEB_UI_FILE_JOBS))
     async with own, shared:
         request = json.dumps(
             {"job": job, "stored": base64.b64encode(stored.SerializeToString()).decode(), "text": text}
@@ -85,7 +85,7 @@ async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
         )
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(defaults.PAGE_FILE_TIMEOUT_MS / 1000):
+                async with asyncio.timeout(defaults.WEB_UI_FILE_TIMEOUT_MS / 1000):
                     output, errors = await child.communicate(request.encode())
                 if not child.returncode:
                     return json.loads(output)
@@ -96,5 +96,5 @@ async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
             with suppress(ProcessLookupError):
                 child.kill()
             await child.communicate()
-    why = "it needs more time or memory than the page allows"
+    why = "it needs more time or memory than the web UI allows"
     raise ResourceExhausted("cannot load the stack file", why, "split the stack, or deploy it with orch deploy")

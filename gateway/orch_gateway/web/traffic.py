@@ -1,4 +1,4 @@
-"""The requests of routes, for the page: the current ones from the leader, and their history from the nodes."""
+"""The requests of routes, for the web UI: the current ones from the leader, and their history from the nodes."""
 
 from __future__ import annotations
 

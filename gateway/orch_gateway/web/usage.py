@@ -1,4 +1,4 @@
-"""CPU and memory for the page. Nodes are asked only while a page listens, and once for all pages of a feed."""
+"""CPU and memory for the web UI. Nodes are asked only while a page listens, and once for all pages of a feed."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def _occasion(snapshot: Snapshot) -> object:
         if any(mount.type == MOUNT_TYPE_VOLUME for mount in service.spec.task.container.mounts)
         for task in snapshot.tasks_by_service[service_id]
     }
-    period_ms = defaults.PAGE_VOLUMES_MS * slowdown(snapshot)
+    period_ms = defaults.WEB_UI_VOLUMES_MS * slowdown(snapshot)
     return snapshot.nodes.keys() - snapshot.down.keys(), users, snapshot.now_unix_ms // period_ms
 
 

@@ -56,11 +56,11 @@ class PortCheck:
         managers = [node for node in self._reader.find(Node, manages=True) if node.manager.address]
         tcp = {
             defaults.DOCKER_TLS_PORT: "the Docker API",
-            defaults.PAGE_PORT: "the web page",
+            defaults.WEB_UI_PORT: "the web UI",
             defaults.NODE_METRICS_PORT: "the metrics of nodes",
             defaults.MANAGER_METRICS_PORT: "the metrics of managers",
         }
-        tcp |= {node.description.page_port: "the web page" for node in managers if node.description.page_port}
+        tcp |= {node.description.web_ui_port: "the web UI" for node in managers if node.description.web_ui_port}
         for port in {defaults.MANAGER_PORT, *(parse_address(node.manager.address).port for node in managers)}:
             tcp |= {port: "the managers", port + defaults.JOIN_PORT_OFFSET: "nodes that join the cluster"}
         udp = dict.fromkeys(data_path_ports(cluster.spec.network.data_path_port), "overlay traffic")

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from orch_manager.ca import roots, users
-from orch_manager.ca.page_sessions import PageSessionService, retain_sessions
+from orch_manager.ca.web_ui_sessions import WebUiSessionService, retain_sessions
 from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.members.view import members_of
@@ -56,14 +56,14 @@ _USER_ROLES: Final = {
 }
 
 
-class CAService(PageSessionService, CAServicer):
+class CAService(WebUiSessionService, CAServicer):
     """The servicer that issues certificates and join tokens. The interceptor has already authorised each call.
 
     Args:
         store: the cluster state.
         clock: the time source.
         ids: generates node IDs.
-        run_dir: where orchd records the address of the web page.
+        run_dir: where orchd records the address of the web UI.
     """
 
     def __init__(self, store: Store, *, clock: Clock, ids: IdSource, run_dir: Path) -> None:
@@ -278,7 +278,7 @@ class CAService(PageSessionService, CAServicer):
         issued = roots.signing_authority(root_ca).issue_server(
             new_request(key),
             request.names,
-            lifetime_ms=defaults.PAGE_CERTIFICATE_MS if request.for_browsers else defaults.GATEWAY_CERTIFICATE_MS,
+            lifetime_ms=defaults.WEB_UI_CERTIFICATE_MS if request.for_browsers else defaults.GATEWAY_CERTIFICATE_MS,
             now_unix_ms=self._clock.unix_ms(),
         )
         return ca.IssueServerCertificateResponse(
@@ -337,13 +337,13 @@ class CAService(PageSessionService, CAServicer):
         return ca.ListUsersResponse(users=sorted(self._cluster(self._store).users, key=lambda user: user.name))
 
     async def RemoveUser(self, request: ca.RemoveUserRequest, context: _Context) -> ca.RemoveUserResponse:
-        """Revokes all certificates of a user, and with them the sessions of the web page."""
+        """Revokes all certificates of a user, and with them the sessions of the web UI."""
         del context
 
         def write(transaction: Transaction) -> User:
             cluster = transaction.edit(Cluster, self._cluster(transaction).id)
             # Callers of the Unix socket have sessions but no certificates.
-            is_local = any(each.user == request.user and not each.serial for each in cluster.page_sessions)
+            is_local = any(each.user == request.user and not each.serial for each in cluster.web_ui_sessions)
             if is_local:
                 retain_sessions(cluster, lambda each: each.user != request.user)
                 user = User()

@@ -108,7 +108,7 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("users")
         copied.ClearField("expired_users")
         copied.ClearField("event_key")
-        copied.ClearField("page_sessions")
+        copied.ClearField("web_ui_sessions")
         copied.ClearField("teams")
         copied.ClearField("upgrade_notes")
         copied.ClearField("former_teams")

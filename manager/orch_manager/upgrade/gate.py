@@ -38,7 +38,7 @@ SERVED_ON_OLD_FORM: Final = frozenset(
         # The gateway keeps serving the web UI, and the Docker API from which proxies read their routes.
         "Control/ObjectEvents",
         "CA/IssueServerCertificate",
-        "CA/PageAddress",
+        "CA/WebUiAddress",
         "CA/CheckSessions",
         # Nodes find the leader, and a lost manager can be replaced.
         "Dispatcher/Attach",

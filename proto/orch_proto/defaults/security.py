@@ -139,27 +139,31 @@ AUDIT_PENDING_DENIALS: Final = _group.add(
 )
 AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default", "one summary a minute in a flood")
 
-_group = SettingGroup("Signing in to the web page")
-PAGE_PORT: Final = _group.add("port of the web page", 2388, "port", "default", "on managers; --ui changes it")
+_group = SettingGroup("Signing in to the web UI")
+WEB_UI_PORT: Final = _group.add("port of the web UI", 2388, "port", "default", "on managers; --ui changes it")
 SIGN_IN_CODE_MS: Final = _group.add("lifetime of a sign-in code", 300_000, "ms", "limit", "time to set up a tunnel")
-PAGE_SESSION_MS: Final = _group.add(
+WEB_UI_SESSION_MS: Final = _group.add(
     "lifetime of a session", 86_400_000, "ms", "limit", "it ends earlier with the user's certificate"
 )
-PAGE_USER_SESSIONS: Final = _group.add(
+WEB_UI_USER_SESSIONS: Final = _group.add(
     "sessions per user", 32, "count", "limit", "as many unused codes; a new one ends the oldest"
 )
-PAGE_SESSIONS: Final = _group.add("sessions and codes in a cluster", 1024, "count", "limit", "admins may exceed it")
+WEB_UI_SESSIONS: Final = _group.add("sessions and codes in a cluster", 1024, "count", "limit", "admins may exceed it")
 SIGN_IN_ATTEMPTS: Final = _group.add(
     "codes per user, and wrong codes per address", 60, "count", "limit", "at once, and then one a second"
 )
-PAGE_ANONYMOUS_CONNECTIONS: Final = _group.add(
+WEB_UI_ANONYMOUS_CONNECTIONS: Final = _group.add(
     "connections that are not signed in", 256, "count", "limit", "the busiest address loses its oldest"
 )
-PAGE_REQUEST_MS: Final = _group.add("time for a request to the page", 30_000, "ms", "limit", "includes the wait for it")
-PAGE_REQUEST_BYTES: Final = _group.add("size of a request to the page", 32 * KIB, "bytes", "limit", "until it signs in")
-PAGE_USER_SOCKETS: Final = _group.add("open pages per user", 64, "count", "limit", "on each manager")
-PAGE_CERTIFICATE_MS: Final = _group.add(
-    "lifetime of the page's certificate", 30 * 86_400_000, "ms", "default", "from the cluster's CA; replaced halfway"
+WEB_UI_REQUEST_MS: Final = _group.add(
+    "time for a request to the web UI", 30_000, "ms", "limit", "includes the wait for it"
+)
+WEB_UI_REQUEST_BYTES: Final = _group.add(
+    "size of a request to the web UI", 32 * KIB, "bytes", "limit", "until it signs in"
+)
+WEB_UI_USER_SOCKETS: Final = _group.add("open pages per user", 64, "count", "limit", "on each manager")
+WEB_UI_CERTIFICATE_MS: Final = _group.add(
+    "lifetime of the web UI's certificate", 30 * 86_400_000, "ms", "default", "from the cluster's CA; replaced halfway"
 )
 
 _group = SettingGroup("Gateway")

@@ -1,4 +1,4 @@
-"""Readers and limited users can neither see nor do more on the page, also if they use its socket directly."""
+"""Readers and limited users can neither see nor do more in the web UI, also if they use its socket directly."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[P
 
 
 def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields every call of the page, with every way to name the objects of a stack."""
+    """Yields every call of the web UI, with every way to name the objects of a stack."""
     service, (task,) = playground.services()[f"{stack}_web"], playground.running(f"{stack}_web")
     stacks, services, tasks = (stack, service.stack_id), (f"{stack}_web", service.id), (f"{stack}_web.1", task.id)
     changes = [
@@ -117,7 +117,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         "volumes.backups": [{}],
         "volumes.sizes": [{}, {"node": "node-1"}],
     }
-    assert arguments.keys() == ROUTES.keys(), "every call of the page belongs in this table"
+    assert arguments.keys() == ROUTES.keys(), "every call of the web UI belongs in this table"
     return ((name, each) for name, variants in arguments.items() for each in variants)
 
 
@@ -199,7 +199,7 @@ def test_a_limited_user_reaches_no_other_stack_through_the_socket(sign_in: SignI
     assert specs(shared) == before
 
 
-def test_removing_a_user_closes_the_page_and_its_shell(sign_in: SignIn, shared: Playground) -> None:
+def test_removing_a_user_closes_the_web_ui_and_its_shell(sign_in: SignIn, shared: Playground) -> None:
     """The cluster's data leaves the screen, and a reload does not bring it back."""
     add_user(shared, "gone", "--team=shopping")
     tab = sign_in(shared, "gone")

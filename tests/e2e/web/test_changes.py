@@ -1,4 +1,4 @@
-"""Users watch deploys on the page, and make changes there."""
+"""Users watch deploys in the web UI, and make changes there."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n    dep
 
 @pytest.mark.guarantee("the stable revision keeps serving")
 def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clean: Playground) -> None:
-    """Without a reload, the page shows each step of an update, why the next version fails, and the way back."""
+    """Without a reload, the web UI shows each step of an update, why the next version fails, and the way back."""
     clean.deploy("shop", STACK % 1, "--detach")
     tab = sign_in(clean)
     tab.role("link", "shop").first.click()

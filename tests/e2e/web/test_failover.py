@@ -1,4 +1,4 @@
-"""A failover from the page."""
+"""A failover from the web UI."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ volumes:
 """
 
 
-def test_the_page_shows_the_warnings_of_a_failover(tmp_path: Path, busybox: str, sign_in: SignIn) -> None:
+def test_the_web_ui_shows_the_warnings_of_a_failover(tmp_path: Path, busybox: str, sign_in: SignIn) -> None:
     """Before it, a backup is newer than the standby. After it, the database lacks a directory."""
     settings = tmp_path / "settings"
     settings.mkdir()

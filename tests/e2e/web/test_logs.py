@@ -99,7 +99,7 @@ def test_filters_and_following(sign_in: SignIn, nodes: Playground) -> None:
 
 @pytest.mark.parametrize("target", ["shop_talk", "shop"])
 def test_the_nodes_search(sign_in: SignIn, nodes: Playground, target: str) -> None:
-    """A line is found that the page never had, later matches follow it, and a time range limits them."""
+    """A line is found that the web UI never had, later matches follow it, and a time range limits them."""
     text = f'Zoë "{target}"'
     run(nodes, f"echo 'old {text}'; seq 2500; echo done {target}.")
     wait_for(lambda: nodes.orch("logs", "--stack=shop", f"--grep=done {target}.").stdout, "the output")
@@ -139,7 +139,7 @@ def test_the_lines_of_a_removed_stack(sign_in: SignIn, nodes: Playground) -> Non
 
 
 def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> None:
-    """After a line of 10 MB and 300,000 short ones, the page has the last ones and is still live and following."""
+    """After a line of 10 MB and 300,000 short ones, the web UI has the last ones and is still live and following."""
     tab, lines = open_logs(sign_in, nodes, "shop_talk")
     run(nodes, "head -c 10000000 /dev/zero | tr '\\000' x; echo; echo after")
     expect(lines.last).to_have_text("after")

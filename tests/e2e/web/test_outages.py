@@ -1,4 +1,4 @@
-"""The page of a real manager shows a cluster of several nodes, and never looks current when it is not."""
+"""The web UI of a real manager shows a cluster of several nodes, and never looks current when it is not."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ volumes:
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """A manager that serves the page on its address, and two workers."""
+    """A manager that serves the web UI on its address, and two workers."""
     playground = Playground(f"page-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("page"), workers=2)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("ORCHD_UI", "0.0.0.0")
@@ -92,7 +92,7 @@ def test_a_node_loses_power_and_returns(tab: Tab, nodes: Playground) -> None:
 
 @pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["frozen", "killed"])
 @pytest.mark.parametrize("part", ["gateway", "manager"])
-def test_the_page_says_that_it_is_stale_and_recovers(tab: Tab, nodes: Playground, part: str, fault: int) -> None:
+def test_the_web_ui_says_that_it_is_stale_and_recovers(tab: Tab, nodes: Playground, part: str, fault: int) -> None:
     """Meanwhile it offers no action. Afterwards it shows new changes, without a reload or a new sign-in."""
     tab.go("services/shop_db")
     expect(tab.role("button", "Restart")).to_be_enabled()

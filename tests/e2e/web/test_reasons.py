@@ -65,8 +65,8 @@ def shop(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 @pytest.mark.guarantee("problems are reported")
 @pytest.mark.slow
-def test_each_decision_has_its_reason_in_events_explain_and_the_page(shop: Playground, sign_in: SignIn) -> None:
-    """The page also has the settings behind them, and can run a scheduled job at once."""
+def test_each_decision_has_its_reason_in_events_explain_and_the_web_ui(shop: Playground, sign_in: SignIn) -> None:
+    """The web UI also has the settings behind them, and can run a scheduled job at once."""
     tab = sign_in(shop)
     tab.go("services/shop_backup")
     expect(tab.text("-02-29 02:00 UTC")).to_contain_text("Next run at")

@@ -1,4 +1,4 @@
-"""Repairs on the page. With ``ORCH_PICTURES=DIRECTORY``, the tests leave pictures of what they see."""
+"""Repairs in the web UI. With ``ORCH_PICTURES=DIRECTORY``, the tests leave pictures of what they see."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def press(tab: Tab, name: str) -> None:
 
 
 def audit(cluster: Playground) -> str:
-    return cluster.orch("events", "--audit", "--no-follow", "-f", "address=web page").stdout
+    return cluster.orch("events", "--audit", "--no-follow", "-f", "address=web UI").stdout
 
 
 def test_buttons_stay_in_place_and_dialogs_stay_with_their_view(cluster: Playground, sign_in: SignIn) -> None:
@@ -168,7 +168,7 @@ def test_the_promotion_names_failed_requests_before_the_rollout_has_failed(
     cluster.orch("stack", "rm", "site")
 
 
-def test_a_lost_manager_is_repaired_from_the_page_alone(cluster: Playground, sign_in: SignIn) -> None:
+def test_a_lost_manager_is_repaired_from_the_web_ui_alone(cluster: Playground, sign_in: SignIn) -> None:
     """The removal says to restore first, and a volume without a backup has no button."""
     tab = sign_in(cluster)
     cluster.power_off(3)

@@ -1,4 +1,4 @@
-"""Users reach a playground's routes from their machine, and see them on the page."""
+"""Users reach a playground's routes from their machine, and see them in the web UI."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 def test_the_archive_holds_the_running_code() -> None:
-    """It has the installer, the lock file, the code and the web page, and no bytecode."""
+    """It has the installer, the lock file, the code and the web UI, and no bytecode."""
     files = contents(installer_archive())
     page = "gateway/orch_gateway/web/static/index.html"
     script = "agent/orch_agent/ingress/guards.lua"

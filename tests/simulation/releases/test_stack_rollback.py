@@ -273,7 +273,7 @@ def test_a_release_that_a_service_rollback_has_undone_returns_only_by_number(wor
             with pytest.raises(FailedPrecondition, match="version 2 would undo the rollback of shop_web"):
                 await roll_back(cluster)
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
-            assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the page would offer version 2"
+            assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the web UI would offer version 2"
             assert "V=2" not in environment(cluster)
             await roll_back(cluster, 2)
             assert "V=2" in environment(cluster)

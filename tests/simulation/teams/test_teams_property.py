@@ -1,6 +1,6 @@
 """After any requests by any callers, teams are within their allowances and have not touched each other's objects.
 
-The calls pass the manager's interceptor, as those of the CLI, Docker's API, the web page and tasks' sockets do.
+The calls pass the manager's interceptor, as those of the CLI, Docker's API, the web UI and tasks' sockets do.
 The rules are written out again here, so that a fault in the manager's own rules cannot hide itself.
 """
 

@@ -23,7 +23,7 @@ def add_user(playground: Playground, user: str, *options: str) -> None:
 
 
 @dataclass(frozen=True)
-class LocalPage:
+class LocalWebUi:
     """A running `orch ui --local`."""
 
     process: subprocess.Popen[str]
@@ -32,8 +32,8 @@ class LocalPage:
 
 
 @contextmanager
-def local_page(playground: Playground, user: str) -> Iterator[LocalPage]:
-    """Serves the page with a user's context."""
+def local_web_ui(playground: Playground, user: str) -> Iterator[LocalWebUi]:
+    """Serves the web UI with a user's context."""
     command = [ORCH, "ui", "--local", "--no-browser"]
     env = os.environ | environment(playground, user)
     with (
@@ -42,7 +42,7 @@ def local_page(playground: Playground, user: str) -> Iterator[LocalPage]:
     ):
         try:
             assert process.stdout is not None
-            yield LocalPage(process, process.stdout.readline().strip())
+            yield LocalWebUi(process, process.stdout.readline().strip())
         finally:
             process.kill()
             log.seek(0)

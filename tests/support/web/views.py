@@ -1,4 +1,4 @@
-"""Every view, dialog and state of the page, for the cluster of demo_cluster.py.
+"""Every view, dialog and state of the web UI, for the cluster of demo_cluster.py.
 
 The screenshots and the tests of accessibility and layout all go through this list.
 """
@@ -17,12 +17,12 @@ from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from support.cluster.playground_driver import Playground
 from support.web.browser import Tab
-from support.web.users import LocalPage, local_page
+from support.web.users import LocalWebUi, local_web_ui
 
 
 @dataclass(frozen=True)
 class View:
-    """How to reach something that the page can show."""
+    """How to reach something that the web UI can show."""
 
     name: str
     path: str = ""
@@ -144,11 +144,11 @@ class Visitor:
 
     def __init__(self, playground: Playground, browser: Browser, stack: ExitStack, scale: float = 1) -> None:
         self._playground, self._browser, self._stack, self._scale = playground, browser, stack, scale
-        self._sessions: dict[str, tuple[LocalPage, object]] = {}
+        self._sessions: dict[str, tuple[LocalWebUi, object]] = {}
 
-    def _session(self, user: str) -> tuple[LocalPage, object]:
+    def _session(self, user: str) -> tuple[LocalWebUi, object]:
         if user not in self._sessions:
-            server = self._stack.enter_context(local_page(self._playground, user))
+            server = self._stack.enter_context(local_web_ui(self._playground, user))
             tab = Tab(self._browser, server.address)
             with tab.context:
                 tab.page.goto(server.address)

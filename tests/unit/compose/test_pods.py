@@ -31,7 +31,7 @@ def test_a_sidecar_takes_the_mode_and_the_network_of_its_partner(deploy: str) ->
 
 
 def test_an_exported_pod_is_scaled_in_one_place() -> None:
-    """The web page offers that file for editing."""
+    """The web UI offers that file for editing."""
     text = export_stack(load(pod("", "deploy: {replicas: 3}")).spec).replace("replicas: 3", "replicas: 4", 1)
     assert [spec.mode.replicated.replicas for spec in load(text).spec.services] == [4, 4]
 

@@ -37,7 +37,7 @@ def test_every_field_of_a_route_has_a_row() -> None:
 
 
 def test_file_line_plan_and_export_agree() -> None:
-    """The page can load the export without the secret's content."""
+    """The web UI can load the export without the secret's content."""
     stack = load(STACK, files=FILES).spec
     assert list(stack.services[0].endpoint.routes) == parse_routes(LINE)
     assert [change.new_value for change in route_changes(None, stack.services[0])] == ["{" + OPTIONS + "}"]

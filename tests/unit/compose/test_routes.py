@@ -111,7 +111,7 @@ services:
     assert load(export_stack(stack), files={"pem": ""}).spec == stack
 
 
-def test_the_page_edits_the_users_file_although_the_port_came_from_the_image() -> None:
+def test_the_web_ui_edits_the_users_file_although_the_port_came_from_the_image() -> None:
     """An export would lose its comments."""
     text = "services: {web: {image: web, x-orch: {routes: [a.test]}}}  # ours"
     stored = load(text).spec

@@ -56,7 +56,7 @@ const current = signal(null);
 /** Opens the dialog of `{action, name, ...arguments}`. Its `onDone` is called once the change has been made. */
 export const openAction = (request) => (current.value = request);
 
-/** A button that opens an action's dialog. It is absent without the role, and off while the page is stale. */
+/** A button that opens an action's dialog. It is absent without the role, and off while the web UI is stale. */
 export function ActionButton({ action, name, version, label, primary }) {
   if (!ACTIONS[action] || !hasRole(ACTIONS[action].role ?? "deploy")) return null;
   const open = () => openAction({ action, name, version });

@@ -4,7 +4,7 @@ import { useStream } from "./socket.js";
 import { nodes } from "./state.js";
 import { useEffect, useMemo, useState } from "./vendor/preact.js";
 
-/** As `PAGE_LOG_LINES`. */
+/** As `WEB_UI_LOG_LINES`. */
 export const KEPT = 2000;
 const DRAW_MS = 250;
 const RETRY_MS = 3000;

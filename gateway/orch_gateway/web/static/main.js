@@ -1,4 +1,4 @@
-// The frame around the views: navigation, shortcuts, and the notice that the page is out of date.
+// The frame around the views: navigation, shortcuts, and the notice that the web UI is out of date.
 import { ActionDialog } from "./actions.js";
 import { Board } from "./board.js";
 import { Events } from "./events.js";

@@ -1,4 +1,4 @@
-// The page's one WebSocket, which carries all its calls. It reconnects by itself.
+// The web UI's one WebSocket, which carries all its calls. It reconnects by itself.
 import { SignedOut, openSocket } from "./session.js";
 import { signal, useEffect, useState } from "./vendor/preact.js";
 
@@ -25,7 +25,7 @@ const calls = new Map();
 let socket = null;
 let lastId = 0;
 
-/** Keeps the page connected until its user is signed out. */
+/** Keeps the web UI connected until its user is signed out. */
 export async function connect() {
   for (let pause = 100; ; pause = Math.min(2 * pause, LONGEST_PAUSE_MS)) {
     try {

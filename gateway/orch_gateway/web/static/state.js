@@ -1,4 +1,4 @@
-// What the page knows of the cluster. Each export is a signal, so a component that reads it is drawn again when it
+// What the web UI knows of the cluster. Each export is a signal, so a component that reads it is drawn again when it
 // changes. Rows are never edited, only replaced. rows.py makes them, and leaves out the fields of tasks that are empty.
 import { byName } from "./format.js";
 import { connect, connection, stream } from "./socket.js";
@@ -27,10 +27,10 @@ export const problemCount = computed(() => problems.value.filter((problem) => !p
 export const events = signal([]);
 
 const feedFailure = signal("connecting");
-/** Why the page may be out of date, or an empty string if it is live. */
+/** Why the web UI may be out of date, or an empty string if it is live. */
 export const staleReason = computed(() => connection.value.reason || feedFailure.value);
 export const isLive = computed(() => !staleReason.value);
-/** When the page was last known to be current, or 0 if it never was. */
+/** When the web UI was last known to be current, or 0 if it never was. */
 export const currentAt = signal(0);
 
 // index.html runs this module before the others have loaded, so that the gateway loads the cluster meanwhile.

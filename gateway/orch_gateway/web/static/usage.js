@@ -17,7 +17,7 @@ const TITLES = { service: "Tasks and their usage", stack: "Usage of its services
 const isVisible = signal(!document.hidden);
 document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
 
-/** Follows a call while the page is visible. Returns `{data, error}`; there is no data unless it is current. */
+/** Follows a call while the web UI is visible. Returns `{data, error}`; there is no data unless it is current. */
 export function useFigures(name, args) {
   const key = JSON.stringify(args);
   const [answer, setAnswer] = useState({});

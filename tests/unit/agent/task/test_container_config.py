@@ -69,7 +69,7 @@ def test_capabilities_are_added_and_dropped() -> None:
 
 
 def test_raw_sockets_on_the_hosts_network_must_be_asked_for() -> None:
-    """They would show a task all of the node's traffic, such as the tokens of the web page."""
+    """They would show a task all of the node's traffic, such as the tokens of the web UI."""
 
     def has_raw_sockets(**container: object) -> bool:
         return "CAP_NET_RAW" in container_config(task(**container), IMAGE, ["x"], [], NODE).capabilities

@@ -12,8 +12,8 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ServiceSpec
 from orch_rpc.errors import FailedPrecondition
 
 
-def test_a_page_that_is_off_reserves_no_port() -> None:
-    """A container can start with a random port, although that has the number 0 like the page's."""
+def test_a_web_ui_that_is_off_reserves_no_port() -> None:
+    """A container can start with a random port, although that has the number 0 like the web UI's."""
     state = State()
     state.put(Node(id="m", role=NODE_ROLE_MANAGER, manager={"address": "192.0.2.1:4000"}))
     spec = ServiceSpec(task={"standalone": {}}, standalone_state=task_states.RUNNING)

@@ -50,12 +50,12 @@ def test_a_root_rotation_ends_the_sessions_of_local_users() -> None:
     state, rotation, authority = State(), CertificateRotation(), new_authority("c", now_unix_ms=1_700_000_000_000)
     cluster = Cluster(id="c", root_ca=RootCa(certificate_pem=authority.certificate_pem, key_pem=authority.key_pem))
     cluster.root_ca.rotation.CopyFrom(start_rotation(cluster.root_ca, "c", 1_700_000_000_000))
-    cluster.page_sessions.add(user="local:root")
-    cluster.page_sessions.add(user="ann", serial="1")
+    cluster.web_ui_sessions.add(user="local:root")
+    cluster.web_ui_sessions.add(user="ann", serial="1")
     state.put(cluster)
     rotation.reset(state)
     rotation.step(transaction := Transaction(PendingState(state), 0))
-    assert [each.user for each in (transaction.get(Cluster, "c") or cluster).page_sessions] == ["ann"]
+    assert [each.user for each in (transaction.get(Cluster, "c") or cluster).web_ui_sessions] == ["ann"]
 
 
 def change_during_a_rotation(nodes: int) -> Counter[str]:

@@ -318,7 +318,7 @@ def test_the_cost_grows_linearly(make: Callable[[int], Snapshot]) -> None:
 
 
 def test_a_chain_of_dependencies_follows_from_its_first_link() -> None:
-    """Nesting would be as deep as the chain, which the command and the page cannot print."""
+    """Nesting would be as deep as the chain, which the command and the web UI cannot print."""
     assert {each.caused_by for each in find_problems(_waiting_chain(5))} == {"", "service/web/crash"}
 
 

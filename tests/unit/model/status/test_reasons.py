@@ -1,4 +1,4 @@
-"""The reasons for decisions about pods, moves and devices reach events, explanations, problems and the page."""
+"""The reasons for decisions about pods, moves and devices reach events, explanations, problems and the web UI."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _steps(snapshot: Snapshot, service: str) -> str:
     return "\n".join(step.text for step in explain(snapshot, "service", service).steps)
 
 
-def _page(snapshot: Snapshot) -> Any:
+def _web_ui(snapshot: Snapshot) -> Any:
     rows = RowTables()
     rows.update(snapshot, "")
     return rows.everything()
@@ -46,7 +46,7 @@ def test_the_members_of_a_pod_name_each_other() -> None:
     snapshot = _snapshot(_service("web"), _service("side", "web"))
     assert "beside each task of web" in _steps(snapshot, "side")
     assert "together with side" in _steps(snapshot, "web")
-    assert _page(snapshot)["services"]["side"]["partner"] == "web"
+    assert _web_ui(snapshot)["services"]["side"]["partner"] == "web"
     facts = _service_facts(_service("side", "web"), _service("side", "web", 2), by_user=False)
     assert [reason for _, _, reason in facts] == ["from 1 to 2, with its partner web"]
 
@@ -73,17 +73,17 @@ def test_a_task_names_its_devices() -> None:
     devices = [{"name": "nvidia.com/gpu=1"}]
     snapshot = _snapshot(_service("train"), _task("train", assigned_devices=devices))
     assert "has nvidia.com/gpu=1" in _steps(snapshot, "train")
-    assert _page(snapshot)["tasks"]["t"]["reason"] == "has nvidia.com/gpu=1"
+    assert _web_ui(snapshot)["tasks"]["t"]["reason"] == "has nvidia.com/gpu=1"
     assigned = _task("train", types.TASK_STATE_ASSIGNED, assigned_devices=devices)
     facts = _task_facts(_task("train", types.TASK_STATE_PENDING), assigned)
     assert [reason for level, _, reason in facts if level] == ["nvidia.com/gpu=1"]
 
 
-def test_the_page_says_why_a_moved_task_ended() -> None:
+def test_the_web_ui_says_why_a_moved_task_ended() -> None:
     """It did not just finish."""
     move = {"state": rebalance_moves.LEAVING, "node_name": "node-2", "reason": "node-1 has 4 replicas"}
     snapshot = _snapshot(_service("web"), _task("web", types.TASK_STATE_SHUTDOWN, move=move))
-    assert "rebalance moves it to node-2" in _page(snapshot)["tasks"]["t"]["reason"]
+    assert "rebalance moves it to node-2" in _web_ui(snapshot)["tasks"]["t"]["reason"]
 
 
 def test_a_late_run_says_why_it_starts() -> None:

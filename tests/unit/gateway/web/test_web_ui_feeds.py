@@ -1,4 +1,4 @@
-"""Which users of the web page share a feed."""
+"""Which users of the web UI share a feed."""
 
 from __future__ import annotations
 

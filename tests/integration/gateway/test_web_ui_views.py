@@ -1,4 +1,4 @@
-"""The calls behind the page's logs, events and volumes, against a real manager."""
+"""The calls behind the web UI's logs, events and volumes, against a real manager."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_logs_are_cut_and_counted(tmp_path: Path) -> None:
         pages.agent.output = [*[[b"x" * 2**20]] * 10, [b"xx\n", b"\xff\r\n"]]
         async with pages.call("logs", stack="shop") as answers:
             huge, _ = await lines_until(answers, "\ufffd")
-        assert (huge["text"], huge["cut"]) == ("x" * defaults.PAGE_LOG_LINE_BYTES, True)
+        assert (huge["text"], huge["cut"]) == ("x" * defaults.WEB_UI_LOG_LINE_BYTES, True)
         assert (huge["service"], huge["slot"]) == ("shop_web", 1)
         pages.agent.output = [[b"flood\n"] * 4000, [b"end\n"]]
         async with pages.call("logs", targets=["shop_web"]) as answers:

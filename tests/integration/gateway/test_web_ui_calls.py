@@ -112,11 +112,11 @@ def test_a_page_cannot_exhaust_or_confuse_the_gateway(tmp_path: Path) -> None:
             async with _page(cluster.nodes[0], _ADMIN, Feeds()) as page:
                 await page.send_json({"id": 2, "call": "nothing"})
                 assert (await _receive(page, lambda message: "error" in message))["error"]["kind"] == "NotFound"
-                for number in range(3, defaults.PAGE_CALLS + 3):
+                for number in range(3, defaults.WEB_UI_CALLS + 3):
                     await page.send_json({"id": number, "call": "state"})
                 error = (await _receive(page, lambda message: "error" in message))["error"]
-                assert f"{defaults.PAGE_CALLS} requests" in error["why"]
-                for _ in range(defaults.PAGE_CALL_INPUTS + 1):
+                assert f"{defaults.WEB_UI_CALLS} requests" in error["why"]
+                for _ in range(defaults.WEB_UI_CALL_INPUTS + 1):
                     await page.send_json({"id": 1, "input": "unread"})
                 assert (await _receive(page, lambda message: "error" in message))["id"] == 1
             for text in ("[" * 100_000, "[]", '{"id": "1"}', '{"id": 2, "call": []}', '{"id": 2, "arguments": 1}'):
@@ -170,7 +170,7 @@ def test_a_users_pages_share_a_limit_on_what_they_make_the_gateway_hold(tmp_path
     """Arguments and unread input count until their call ends."""
 
     async def scenario() -> None:
-        user, large = Principal("hoarder", UserRole.READ), "x" * (defaults.PAGE_USER_BYTES // 2)
+        user, large = Principal("hoarder", UserRole.READ), "x" * (defaults.WEB_UI_USER_BYTES // 2)
         async with (
             managers(tmp_path, 1) as cluster,
             _page(cluster.nodes[0], user, Feeds()) as first,

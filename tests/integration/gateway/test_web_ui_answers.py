@@ -18,7 +18,7 @@ from aiohttp import ClientSession, ClientWebSocketResponse, web
 from aiohttp.test_utils import TestClient, TestServer
 
 from orch import LocalSockets, Principal, UserRole
-from orch_gateway.web.app import PageServer
+from orch_gateway.web.app import WebUiServer
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.origins import Origins
 from orch_gateway.web.routes import ROUTES
@@ -116,7 +116,7 @@ def test_the_connection_of_a_page_that_never_reads_ends_with_the_page(
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster, ClientSession() as http, asyncio.timeout(2 * WAIT_S):
             sessions = Sessions(LocalSockets(cluster.nodes[0].directory).client(), has_certificate=False)
-            server = PageServer(sessions, Origins())
+            server = WebUiServer(sessions, Origins())
 
             async def connect(token: str) -> tuple[ClientWebSocketResponse, asyncio.Task[None]]:
                 with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -131,12 +131,12 @@ def test_the_connection_of_a_page_that_never_reads_ends_with_the_page(
                 return page, serving
 
             async with server.running():
-                tokens = [await sessions.page.sign_in(await sessions.page.issue_code()) for _ in range(2)]
+                tokens = [await sessions.web_ui.sign_in(await sessions.web_ui.issue_code()) for _ in range(2)]
                 (malformed, first), (_signed_out, second) = [await connect(token) for token in tokens]
                 while gateway.answers < 2 * _ANSWERS_WHEN_BLOCKED:  # noqa: ASYNC110 -- no one tells
                     await asyncio.sleep(0.01)
                 await malformed.send_str("[]")
-                await sessions.page.sign_out(tokens[1])
+                await sessions.web_ui.sign_out(tokens[1])
                 await asyncio.gather(first, second)
 
     asyncio.run(scenario())

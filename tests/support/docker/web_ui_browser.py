@@ -1,4 +1,4 @@
-"""An HTTP client that signs in to the web page as a browser does."""
+"""An HTTP client that signs in to the web UI as a browser does."""
 
 from __future__ import annotations
 

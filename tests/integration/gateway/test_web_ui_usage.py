@@ -1,4 +1,4 @@
-"""The page's figures, from simulated nodes through a real manager, client and feed."""
+"""The web UI's figures, from simulated nodes through a real manager, client and feed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The codes and sessions of the web page, which the Cluster object lists. See docs/decisions/0064-sign-in.md."""
+"""The codes and sessions of the web UI, which the Cluster object lists. See docs/decisions/0064-sign-in.md."""
 # ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.access.teams import lacks_team
-from orch_model.gateway_listeners import PAGE_URL_FILE
+from orch_model.gateway_listeners import WEB_UI_URL_FILE
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, PageSession
-from orch_rpc.authentication import page_address
+from orch_proto.objects_pb2 import Cluster, WebUiSession
+from orch_rpc.authentication import web_ui_address
 from orch_rpc.authorization import Call, current_call
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
 from orch_rpc.errors import NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
@@ -31,22 +31,22 @@ from orch_rpc.rate_limit import RateLimit
 _NO_CODE: Final = "cannot issue a sign-in code"
 
 
-class PageSessionService:
-    """The methods of the CA service that concern the web page."""
+class WebUiSessionService:
+    """The methods of the CA service that concern the web UI."""
 
     def __init__(self, store: Store, clock: Clock, run_dir: Path) -> None:
         self._store = store
         self._clock = clock
-        self._url_file = run_dir / PAGE_URL_FILE
+        self._url_file = run_dir / WEB_UI_URL_FILE
         self._certificates = CertificateCheck(store, clock)
         self._codes = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)  # even readers cause these writes
 
-    async def PageAddress(self, request: ca.PageAddressRequest, context: Any) -> ca.PageAddressResponse:
+    async def WebUiAddress(self, request: ca.WebUiAddressRequest, context: Any) -> ca.WebUiAddressResponse:
         """Returns the address that this node's orchd has recorded."""
         del request, context
         with suppress(FileNotFoundError):
-            return ca.PageAddressResponse(url=self._url_file.read_text())
-        return ca.PageAddressResponse()
+            return ca.WebUiAddressResponse(url=self._url_file.read_text())
+        return ca.WebUiAddressResponse()
 
     async def IssueSignInCode(self, request: ca.IssueSignInCodeRequest, context: Any) -> ca.IssueSignInCodeResponse:
         """Starts a session that a code opens."""
@@ -67,7 +67,7 @@ class PageSessionService:
             session.ends_at_unix_ms = now_ms + defaults.SIGN_IN_CODE_MS
             _add_session(cluster, session, now_ms)
             # Other users must not be able to lock the administrators out.
-            if len(cluster.page_sessions) > defaults.PAGE_SESSIONS and session.role != UserRole.ADMIN:
+            if len(cluster.web_ui_sessions) > defaults.WEB_UI_SESSIONS and session.role != UserRole.ADMIN:
                 raise ResourceExhausted(_NO_CODE, "the cluster has too many sessions", "try again later")
             transaction.update(cluster)
 
@@ -93,7 +93,7 @@ class PageSessionService:
                 raise Unauthenticated("cannot sign in", why, "run `orch ui` for a new one")
             retain_sessions(cluster, lambda each: each.code_digest != digest)
             session.token_digest = _digest(token)
-            session.ends_at_unix_ms = now_ms + defaults.PAGE_SESSION_MS
+            session.ends_at_unix_ms = now_ms + defaults.WEB_UI_SESSION_MS
             _add_session(cluster, session, now_ms)
             transaction.update(cluster)
 
@@ -143,7 +143,7 @@ class PageSessionService:
             statuses.append(status)
         return statuses
 
-    def _end_reason(self, session: PageSession) -> str:
+    def _end_reason(self, session: WebUiSession) -> str:
         if session.ends_at_unix_ms <= self._clock.unix_ms():
             return "the session has expired"
         if self._certificates.refusal_reason(_user_of(session)):
@@ -154,50 +154,50 @@ class PageSessionService:
         return ""
 
 
-def retain_sessions(cluster: Cluster, is_retained: Callable[[PageSession], bool]) -> None:
+def retain_sessions(cluster: Cluster, is_retained: Callable[[WebUiSession], bool]) -> None:
     """Drops all other sessions."""
-    retained = list(filter(is_retained, cluster.page_sessions))
-    del cluster.page_sessions[:]
-    cluster.page_sessions.extend(retained)
+    retained = list(filter(is_retained, cluster.web_ui_sessions))
+    del cluster.web_ui_sessions[:]
+    cluster.web_ui_sessions.extend(retained)
 
 
-def _add_session(cluster: Cluster, new: PageSession, now_ms: int) -> None:
+def _add_session(cluster: Cluster, new: WebUiSession, now_ms: int) -> None:
     """Adds a session, and drops those that have expired or exceed its user's limit. Unused codes count apart."""
     kind = new.user, bool(new.token_digest)
-    others = [each.code_digest for each in cluster.page_sessions if (each.user, bool(each.token_digest)) == kind]
-    kept = defaults.PAGE_USER_SESSIONS - 1  # leaves room for the new one
+    others = [each.code_digest for each in cluster.web_ui_sessions if (each.user, bool(each.token_digest)) == kind]
+    kept = defaults.WEB_UI_USER_SESSIONS - 1  # leaves room for the new one
     excess = others[:-kept]
     retain_sessions(cluster, lambda each: each.ends_at_unix_ms > now_ms and each.code_digest not in excess)
-    cluster.page_sessions.append(new)
+    cluster.web_ui_sessions.append(new)
 
 
-def _session_of_caller(caller: Caller) -> PageSession:
+def _session_of_caller(caller: Caller) -> WebUiSession:
     if caller.user_role is None:
-        return PageSession(user=f"local:{caller.login or 'unknown'}", role=UserRole.ADMIN)
-    return PageSession(user=caller.id, role=caller.user_role, team=caller.team, serial=caller.serial)
+        return WebUiSession(user=f"local:{caller.login or 'unknown'}", role=UserRole.ADMIN)
+    return WebUiSession(user=caller.id, role=caller.user_role, team=caller.team, serial=caller.serial)
 
 
-def _session_of_user(cluster: Cluster, name: str) -> PageSession:
+def _session_of_user(cluster: Cluster, name: str) -> WebUiSession:
     for user in cluster.users:
         if user.name == name:
             serial = max(user.certificates, key=lambda each: each.not_after_unix_ms).serial
-            return PageSession(user=name, role=user.role, team=user.team, serial=serial)
+            return WebUiSession(user=name, role=user.role, team=user.team, serial=serial)
     raise NotFound(_NO_CODE, f"there is no user {name}", f"add one: orch cluster user add {name} --role read")
 
 
-def _reachable(cluster: Cluster, caller: Caller) -> list[PageSession]:
-    """Returns the sessions that a caller may use. A page that runs with a user's certificate serves no one else."""
-    return [each for each in cluster.page_sessions if caller.kind is CallerKind.LOCAL or each.user == caller.id]
+def _reachable(cluster: Cluster, caller: Caller) -> list[WebUiSession]:
+    """Returns the sessions that a caller may use. A web UI that runs with a user's certificate serves no one else."""
+    return [each for each in cluster.web_ui_sessions if caller.kind is CallerKind.LOCAL or each.user == caller.id]
 
 
-def _attribute(call: Call, caller: Caller, session: PageSession | None, address: str) -> None:
+def _attribute(call: Call, caller: Caller, session: WebUiSession | None, address: str) -> None:
     """Makes the audit log name the person at the browser instead of the gateway."""
     if caller.kind is CallerKind.LOCAL:
         person = _user_of(session) if session else ANONYMOUS
-        call.caller = replace(person, address=page_address(address), forwarded_by=caller.forwarded_by)
+        call.caller = replace(person, address=web_ui_address(address), forwarded_by=caller.forwarded_by)
 
 
-def _user_of(session: PageSession) -> Caller:
+def _user_of(session: WebUiSession) -> Caller:
     role = UserRole(session.role)
     return Caller(CallerKind.USER, session.user, "", role, session.team, serial=session.serial)
 

@@ -1,4 +1,4 @@
-"""The page stays small, and its files say where they come from."""
+"""The web UI stays small, and its files say where they come from."""
 
 import gzip
 import hashlib

@@ -1,4 +1,4 @@
-"""The handle for signing in to the web page."""
+"""The handle for signing in to the web UI."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from orch_proto import ca_pb2 as ca
 from orch_rpc.errors import rpc_errors
 
 
-class Page:
-    """The web page's codes and sessions, which are valid on every manager.
+class WebUi:
+    """The web UI's codes and sessions, which are valid on every manager.
 
     A client with a certificate reaches only the sessions of its own user.
     """
@@ -19,9 +19,9 @@ class Page:
         self._connection = connection
 
     async def url(self) -> str:
-        """Returns the address of the page on the manager that answers, or an empty string if it serves none."""
-        with rpc_errors("find the web page"):
-            return (await self._connection.ca.PageAddress(ca.PageAddressRequest())).url
+        """Returns the address of the web UI on the manager that answers, or an empty string if it serves none."""
+        with rpc_errors("find the web UI"):
+            return (await self._connection.ca.WebUiAddress(ca.WebUiAddressRequest())).url
 
     async def issue_code(self, user: str = "") -> str:
         """Returns a one-time code for the caller, or for another user if the caller is an admin.

@@ -1,4 +1,4 @@
-"""The page's actions, editor and shell against a real cluster, called as its socket calls them."""
+"""The web UI's actions, editor and shell against a real cluster, called as its socket calls them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from orch_cli.dispatch import Invocation, dispatch
 from orch_gateway.web.actions import Changed
 from orch_gateway.web.calls import Call
 from orch_gateway.web.routes import ROUTES
-from orch_proto.defaults import PAGE_SHELL_WINDOW
+from orch_proto.defaults import WEB_UI_SHELL_WINDOW
 from support.cluster.playground_driver import Playground, wait_for
 from support.docker.clients import DockerCli
 from support.docker.sample_stack import STACK as DOCKER_STACK
@@ -105,7 +105,7 @@ def test_an_action_runs_once_and_only_as_previewed(cluster: Playground) -> None:
 
 
 @pytest.mark.usefixtures("team")
-def test_a_canary_is_promoted_from_the_page_or_with_its_stack(cluster: Playground) -> None:
+def test_a_canary_is_promoted_from_the_web_ui_or_with_its_stack(cluster: Playground) -> None:
     text = WEB + "    x-orch: {canary: {replicas: 1}}\n"
     cluster.deploy("kiosk", text)
     cluster.deploy("kiosk", text.replace('"1"', '"2"'))
@@ -193,7 +193,7 @@ def test_a_stack_from_docker_round_trips(cluster: Playground) -> None:
 
 
 def test_a_new_stack_asks_for_its_grants_and_reads_no_file(cluster: Playground) -> None:
-    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*the page cannot read other files"):
+    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*the web UI cannot read other files"):
         preview(cluster, "deploy", "kiosk", text=WEB + "    env_file: /etc/passwd")
     plan = preview(cluster, "deploy", "kiosk", text=WEB + "    privileged: true")
     assert plan["command"].endswith(" --grant")
@@ -204,7 +204,7 @@ def test_a_new_stack_asks_for_its_grants_and_reads_no_file(cluster: Playground) 
 
 
 @pytest.mark.usefixtures("team")
-def test_a_shell_waits_for_the_page_and_ends_with_the_call(cluster: Playground) -> None:
+def test_a_shell_waits_for_the_web_ui_and_ends_with_the_call(cluster: Playground) -> None:
     cluster.deploy("kiosk", WEB)
     task = cluster.running("kiosk_web")[0].id
 
@@ -215,7 +215,7 @@ def test_a_shell_waits_for_the_page_and_ends_with_the_call(cluster: Playground) 
             call.inputs.put_nowait({"size": [30, 90]})
             call.inputs.put_nowait({"keys": base64.b64encode(b"stty size; yes\n").decode()})
             outputs: list[bytes] = []
-            while len(outputs) < PAGE_SHELL_WINDOW:
+            while len(outputs) < WEB_UI_SHELL_WINDOW:
                 message: Any = await anext(messages)
                 outputs += [base64.b64decode(message["output"])] if "output" in message else []
             call.inputs.put_nowait({"keys": ""})  # input still flows, and its confirmation is the only answer

@@ -1,11 +1,11 @@
-"""The lifetimes of the web page's codes and sessions, on a virtual clock."""
+"""The lifetimes of the web UI's codes and sessions, on a virtual clock."""
 
 import asyncio
 from pathlib import Path
 
 import pytest
 
-from orch_manager.ca.page_sessions import PageSessionService
+from orch_manager.ca.web_ui_sessions import WebUiSessionService
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster
@@ -30,7 +30,7 @@ def test_codes_and_sessions_expire(tmp_path: Path) -> None:
 
     async def scenario(cluster: SimulatedCluster) -> None:
         clock = JumpingClock()
-        service = PageSessionService(cluster.store, clock, tmp_path)
+        service = WebUiSessionService(cluster.store, clock, tmp_path)
 
         async def issue() -> str:
             calling_as(LOCAL)
@@ -52,10 +52,10 @@ def test_codes_and_sessions_expire(tmp_path: Path) -> None:
         with pytest.raises(Unauthenticated):
             await sign_in(late)
         assert await reason(token) == ""
-        clock.now_ms += defaults.PAGE_SESSION_MS
+        clock.now_ms += defaults.WEB_UI_SESSION_MS
         assert await reason(token) == "the session has expired"
         await issue()
-        assert len(cluster.store.all(Cluster)[0].page_sessions) == 1
+        assert len(cluster.store.all(Cluster)[0].web_ui_sessions) == 1
 
     async def run() -> None:
         cluster = SimulatedCluster(1, nodes=1)

@@ -1,7 +1,7 @@
-"""The playground's web page.
+"""The playground's web UI.
 
-The managers' own pages are on the loopback addresses of their namespaces, where no browser reaches them. So one process
-on the host serves the page through the sockets of all managers. It survives the loss of any of them.
+The managers' own web UIs are on the loopback addresses of their namespaces, where no browser reaches them. So one
+process on the host serves the web UI through the sockets of all managers. It survives the loss of any of them.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from orch_support.interpreter import PYTHON_MODULE
 from orch_support.playgrounds import playground_name
 
 
-def page_command(*arguments: str) -> list[str]:
-    """Returns the command that serves the page on the listening socket that is its standard input."""
+def web_ui_command(*arguments: str) -> list[str]:
+    """Returns the command that serves the web UI on the listening socket that is its standard input."""
     return [*PYTHON_MODULE, "orch_gateway.web", *arguments]
 
 
@@ -30,11 +30,11 @@ def playground_of(manager_socket: str) -> Layout | None:
 
 
 def start(layout: Layout) -> str:
-    """Starts the page in the background unless it is running, and returns its address."""
+    """Starts the web UI in the background unless it is running, and returns its address."""
     with record.lock(layout):
         port = host_process.port(layout, "page")
         if not port:
-            command = page_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
+            command = web_ui_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
             with socket.create_server(("127.0.0.1", 0)) as listening:
                 port = listening.getsockname()[1]
                 host_process.start(layout, "page", command, listening)

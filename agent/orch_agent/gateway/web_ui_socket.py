@@ -1,4 +1,4 @@
-"""The socket of the web page, which is open while the node is a manager."""
+"""The socket of the web UI, which is open while the node is a manager."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.node_sockets import tcp_listener
-from orch_model.gateway_listeners import PAGE_URL_FILE, GatewayListener
+from orch_model.gateway_listeners import WEB_UI, WEB_UI_TLS, WEB_UI_URL_FILE, GatewayListener
 from orch_rpc.addresses import Address
 from orch_support import loggers
 from orch_support.state_files import write_file
@@ -19,10 +19,10 @@ _RETRY_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class PageOptions:
-    """Where and how a manager serves the page."""
+class WebUiOptions:
+    """Where and how a manager serves the web UI."""
 
-    #: None turns the page off.
+    #: None turns the web UI off.
     address: Address | None = None
     #: The origin that browsers use, if it differs from the address.
     url: str = ""
@@ -35,15 +35,15 @@ class PageOptions:
         return ["--page-url", self.url, "--page-files", *self.files]
 
 
-class PageSocket:
-    """Listens for the page, and tells the manager its address for as long as it does."""
+class WebUiSocket:
+    """Listens for the web UI, and tells the manager its address for as long as it does."""
 
-    def __init__(self, gateway: GatewayActivator, run_dir: Path, options: PageOptions) -> None:
+    def __init__(self, gateway: GatewayActivator, run_dir: Path, options: WebUiOptions) -> None:
         self._gateway = gateway
-        self._url_file = run_dir / PAGE_URL_FILE
+        self._url_file = run_dir / WEB_UI_URL_FILE
         self._options = options
         is_plain = options.address is None or (options.address.is_loopback and not options.files)
-        self._listener = GatewayListener("page" if is_plain else "page-tls")
+        self._listener = GatewayListener(WEB_UI if is_plain else WEB_UI_TLS)
         self._retry: asyncio.TimerHandle | None = None
 
     def open(self, advertised_host: str) -> None:
@@ -52,7 +52,7 @@ class PageSocket:
         self.close()
         if (address := self._options.address) is None:
             return
-        scheme = "http" if self._listener.kind == "page" else "https"
+        scheme = "http" if self._listener.kind == WEB_UI else "https"
         reachable = Address(advertised_host, address.port) if address.is_unspecified else address
         try:
             self._gateway.add(self._listener, tcp_listener(address))

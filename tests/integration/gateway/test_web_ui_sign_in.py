@@ -1,4 +1,4 @@
-"""Signing in to the web page, with a real manager and a real gateway process."""
+"""Signing in to the web UI, with a real manager and a real gateway process."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from orch import (
 )
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import open_node_sockets
-from orch_agent.gateway.page_socket import PageOptions, PageSocket
+from orch_agent.gateway.web_ui_socket import WebUiOptions, WebUiSocket
 from orch_gateway.web.routes import ROUTES
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 from orch_rpc.certificates import new_key, new_request
 from orch_support.clock import now_unix_ms
 from support.cli.fake_control import orch
-from support.docker.page_browser import Browser
+from support.docker.web_ui_browser import Browser
 from support.free_ports import free_ports
 from support.polling import until
 from support.rpc.real_manager import RealManager, with_manager
@@ -54,9 +54,9 @@ async def close_code(page: Any) -> int:
 
 
 class Site:
-    """A manager, and its page as orchd serves it."""
+    """A manager, and its web UI as orchd serves it."""
 
-    def __init__(self, manager: RealManager, admin: Client, browser: Browser, listener: PageSocket) -> None:
+    def __init__(self, manager: RealManager, admin: Client, browser: Browser, listener: WebUiSocket) -> None:
         self.manager, self.admin, self.browser, self.listener = manager, admin, browser, listener
 
     async def user(self, name: str, **fields: Any) -> Context:
@@ -68,19 +68,21 @@ class Site:
         return Context(name, (str(self.manager.address),), *pems)
 
     async def audit(self) -> set[tuple[str, str, str]]:
-        """Returns what came through the page."""
+        """Returns what came through the web UI."""
         records = [each async for page in self.admin.cluster.audit_log() for each in page.records]
-        return {(each.caller, each.action, each.outcome) for each in records if each.address.endswith(" (web page)")}
+        return {(each.caller, each.action, each.outcome) for each in records if each.address.endswith(" (web UI)")}
 
 
-def with_site(directory: Path, scenario: Callable[[Site], Awaitable[None]], options: PageOptions | None = None) -> None:
-    page = options or PageOptions(Address("127.0.0.1", free_ports(1)))
+def with_site(
+    directory: Path, scenario: Callable[[Site], Awaitable[None]], options: WebUiOptions | None = None
+) -> None:
+    web_ui = options or WebUiOptions(Address("127.0.0.1", free_ports(1)))
 
     async def run(manager: RealManager) -> None:
-        command = [*gateway_command(directory, ["one"], "info"), *page.gateway_arguments]
+        command = [*gateway_command(directory, ["one"], "info"), *web_ui.gateway_arguments]
         gateway = GatewayActivator(["sh", "-c", 'echo $$ >"$0"; exec "$@"', str(directory / "pid"), *command])
         open_node_sockets(gateway, directory, "", None)
-        listener = PageSocket(gateway, directory, page)
+        listener = WebUiSocket(gateway, directory, web_ui)
         listener.open("127.0.0.1")
         trust = aiohttp.TCPConnector(ssl=ssl.create_default_context(cadata=manager.trust.identity.roots_pem.decode()))
         async with (
@@ -89,14 +91,14 @@ def with_site(directory: Path, scenario: Callable[[Site], Awaitable[None]], opti
             aiohttp.ClientSession(connector=trust) as http,
             AsyncExitStack() as sockets,
         ):
-            await scenario(Site(manager, admin, Browser(http, await admin.page.url(), sockets), listener))
+            await scenario(Site(manager, admin, Browser(http, await admin.web_ui.url(), sockets), listener))
 
     with_manager(directory, run)
 
 
 async def code_of(context: Context, user: str = "") -> str:
     async with connect(context) as client:
-        return await client.page.issue_code(user)
+        return await client.web_ui.issue_code(user)
 
 
 @pytest.mark.slow
@@ -114,20 +116,20 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
             assert user == {"name": name, "role": role, "team": team}
             await is_kept_to_its_role(pages[name], UserRole(role))
             async with connect(context) as client:
-                assert not (await client.cluster.get()).page_sessions
+                assert not (await client.cluster.get()).web_ui_sessions
                 if role != "admin":
                     with pytest.raises(PermissionDenied):
-                        await client.page.issue_code("rita")
+                        await client.web_ui.issue_code("rita")
         assert (await browser.open(await browser.sign_in(await code_of(context, "rita"))))[1]["role"] == "read"
-        local = (await browser.open(await browser.sign_in(await site.admin.page.issue_code())))[1]
+        local = (await browser.open(await browser.sign_in(await site.admin.web_ui.issue_code())))[1]
         assert (local["name"].partition(":")[0], local["role"]) == ("local", "admin")
         assert (await browser.post("/sign-in", {"code": "0" * 32}))[0] == 401
         with pytest.raises(PermissionDenied, match="no certificate"):
-            await LocalSockets(tmp_path).client(Principal("task:web.1", UserRole.ADMIN)).page.issue_code()
+            await LocalSockets(tmp_path).client(Principal("task:web.1", UserRole.ADMIN)).web_ui.issue_code()
         with pytest.raises(NotFound):
-            await site.admin.page.issue_code(local["name"])
+            await site.admin.web_ui.issue_code(local["name"])
 
-        unused = await site.admin.page.issue_code("dave")
+        unused = await site.admin.web_ui.issue_code("dave")
         assert (await browser.post("/sign-out", {"token": tokens["rita"]}))[0] == 200
         await site.admin.cluster.remove_user("dave")
         await site.manager.add_user("lena", "read")
@@ -140,7 +142,7 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
             ("user lena (deploy, team shop)", "sign in", "OK"),
             ("user rita (read)", "sign in", "UNAUTHENTICATED"),
             ("user rita (read)", "sign out", "OK"),
-            ("user rita (read)", "request shell on the page", "REJECTED"),
+            ("user rita (read)", "request shell in the web UI", "REJECTED"),
             (f"user {local['name']} (admin)", "sign in", "OK"),
             ("anonymous", "sign in", "UNAUTHENTICATED"),
         }
@@ -160,7 +162,7 @@ async def is_kept_to_its_role(page: Any, role: UserRole) -> None:
 
 async def refuses_hostile_requests(site: Site, token: str) -> None:
     browser, http = site.browser, site.browser.http
-    code = await site.admin.page.issue_code()
+    code = await site.admin.web_ui.issue_code()
     for origin in ("", "null", "http://evil.example", "http://127.0.0.1:8080", browser.url + "0"):
         for path, body in (("/sign-in", {"code": code}), ("/sign-out", {"token": token})):
             assert (await browser.post(path, body, Origin=origin))[0] == 403
@@ -204,7 +206,7 @@ def test_sessions_outlast_the_gateway_but_not_their_certificate(tmp_path: Path) 
 
     async def scenario(site: Site) -> None:
         browser = site.browser
-        token = await browser.sign_in(await site.admin.page.issue_code())
+        token = await browser.sign_in(await site.admin.web_ui.issue_code())
         page, user = await browser.open(token)
         killer = await asyncio.create_subprocess_exec("sh", "-c", 'kill -9 "$(cat "$0")"', str(tmp_path / "pid"))
         await killer.wait()
@@ -216,10 +218,10 @@ def test_sessions_outlast_the_gateway_but_not_their_certificate(tmp_path: Path) 
         await site.admin.cluster.remove_user(user["name"])
         assert await close_code(page) == SIGNED_OUT
 
-        page, _ = await browser.open(await browser.sign_in(await site.admin.page.issue_code()))
+        page, _ = await browser.open(await browser.sign_in(await site.admin.web_ui.issue_code()))
         site.listener.close()
         assert await close_code(page) != SIGNED_OUT
-        assert await site.admin.page.url() == ""
+        assert await site.admin.web_ui.url() == ""
         with pytest.raises(aiohttp.ClientConnectionError):
             await browser.open(token)
 
@@ -232,27 +234,28 @@ def test_floods_are_limited_and_lock_no_one_out(tmp_path: Path) -> None:
 
     async def scenario(site: Site) -> None:
         browser, port = site.browser, int(site.browser.url.rpartition(":")[2])
-        token = await browser.sign_in(await site.admin.page.issue_code())
+        token = await browser.sign_in(await site.admin.web_ui.issue_code())
         page, _ = await browser.open(token)
         async with AsyncExitStack() as stack:
             idle = [
-                await asyncio.open_connection("127.0.0.1", port) for _ in range(defaults.PAGE_ANONYMOUS_CONNECTIONS + 9)
+                await asyncio.open_connection("127.0.0.1", port)
+                for _ in range(defaults.WEB_UI_ANONYMOUS_CONNECTIONS + 9)
             ]
             for _, writer in idle:
                 stack.callback(writer.close)
             await until(idle[0][0].at_eof)
-            await browser.sign_in(await site.admin.page.issue_code())
+            await browser.sign_in(await site.admin.web_ui.issue_code())
         guesses = [browser.post("/sign-in", {"code": "0"}) for _ in range(2 * defaults.SIGN_IN_ATTEMPTS)]
         assert {status for status, _ in await asyncio.gather(*guesses)} == {401, 429}
         assert "data" in await page.receive_json()
         async with connect(await site.user("rita")) as rita:
-            oldest = await rita.page.issue_code()
-            many = (rita.page.issue_code() for _ in range(2 * defaults.SIGN_IN_ATTEMPTS))
+            oldest = await rita.web_ui.issue_code()
+            many = (rita.web_ui.issue_code() for _ in range(2 * defaults.SIGN_IN_ATTEMPTS))
             assert any(
                 isinstance(each, ResourceExhausted) for each in await asyncio.gather(*many, return_exceptions=True)
             )
             with pytest.raises(Unauthenticated):
-                await rita.page.sign_in(oldest)
+                await rita.web_ui.sign_in(oldest)
         assert (await browser.open(token))[1]["role"] == "admin"
 
     with_site(tmp_path, scenario)
@@ -261,9 +264,9 @@ def test_floods_are_limited_and_lock_no_one_out(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("has_files", [False, True])
 def test_tls_and_a_proxy(tmp_path: Path, *, has_files: bool) -> None:
-    """Off loopback the page speaks only TLS, with a certificate that stays the same, and accepts its public URL."""
+    """Off loopback the web UI speaks only TLS, with a certificate that stays the same, and accepts its public URL."""
     port, files = free_ports(1), (str(tmp_path / "cert.pem"), str(tmp_path / "key.pem"))
-    options = PageOptions(Address("0.0.0.0", port), "https://orch.example", files if has_files else ())
+    options = WebUiOptions(Address("0.0.0.0", port), "https://orch.example", files if has_files else ())
 
     async def scenario(site: Site) -> None:
         key = new_key()
@@ -279,7 +282,7 @@ def test_tls_and_a_proxy(tmp_path: Path, *, has_files: bool) -> None:
         killer = await asyncio.create_subprocess_exec("sh", "-c", 'kill -9 "$(cat "$0")"', str(tmp_path / "pid"))
         await killer.wait()
         for headers in ({}, {"Origin": options.url}, {"Origin": options.url, "Host": "orch.example"}):
-            assert (await browser.post("/sign-in", {"code": await site.admin.page.issue_code()}, **headers))[0] == 200
+            assert (await browser.post("/sign-in", {"code": await site.admin.web_ui.issue_code()}, **headers))[0] == 200
         assert await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port)) == first
         with pytest.raises(aiohttp.ClientError):
             await browser.http.get(f"http://127.0.0.1:{port}/")
@@ -288,8 +291,8 @@ def test_tls_and_a_proxy(tmp_path: Path, *, has_files: bool) -> None:
 
 
 @asynccontextmanager
-async def local_page(site: Site, *words: str) -> AsyncIterator[tuple[Browser, str]]:
-    """Runs a command that serves the page, and yields a browser for it and the code."""
+async def local_web_ui(site: Site, *words: str) -> AsyncIterator[tuple[Browser, str]]:
+    """Runs a command that serves the web UI, and yields a browser for it and the code."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "orch_cli.main", *words, "--no-browser"),
         stdout=asyncio.subprocess.PIPE,
@@ -308,14 +311,14 @@ async def local_page(site: Site, *words: str) -> AsyncIterator[tuple[Browser, st
 
 
 @pytest.mark.long
-def test_a_local_page_serves_only_its_user(tmp_path: Path) -> None:
+def test_a_local_web_ui_serves_only_its_user(tmp_path: Path) -> None:
     """A remote context is served locally. Others' codes and tokens fail there, and its sessions end with it."""
 
     async def scenario(site: Site) -> None:
         ContextStore(tmp_path / "config").save(await site.user("anna"))
         rita = await site.user("rita")
         foreign = await site.browser.sign_in(await code_of(rita))
-        async with local_page(site, "--host", "anna", "ui") as (browser, code):
+        async with local_web_ui(site, "--host", "anna", "ui") as (browser, code):
             token = await browser.sign_in(code)
             assert (await browser.open(token))[1]["name"] == "anna"
             assert (await browser.post("/sign-in", {"code": await code_of(rita)}))[0] == 401
@@ -324,7 +327,7 @@ def test_a_local_page_serves_only_its_user(tmp_path: Path) -> None:
         assert (await site.browser.open(foreign))[1]["name"] == "rita"
         assert (await site.browser.open(token))[1] == SIGNED_OUT
         assert ("user anna (admin)", "sign in", "OK") in await site.audit()
-        async with local_page(site, "--host", "anna", "ui", "--local") as (browser, code):
+        async with local_web_ui(site, "--host", "anna", "ui", "--local") as (browser, code):
             page, _ = await browser.open(await browser.sign_in(code))
             await site.admin.cluster.remove_user("anna")
             assert await close_code(page) == SIGNED_OUT
@@ -334,13 +337,16 @@ def test_a_local_page_serves_only_its_user(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_busy_port_gets_no_code(tmp_path: Path) -> None:
-    """While another program has the page's port, `orch ui` serves the page itself. The manager takes the port later."""
+    """While another program has the web UI's port, `orch ui` serves the web UI itself.
+
+    The manager takes the port later.
+    """
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
 
         async def scenario(site: Site) -> None:
             host = f"unix://{site.manager.socket}"
-            async with local_page(site, "--host", host, "ui") as (browser, code):
+            async with local_web_ui(site, "--host", host, "ui") as (browser, code):
                 assert (await browser.open(await browser.sign_in(code)))[1]["role"] == "admin"
             other.close()
             await until((tmp_path / "page.url").exists)
@@ -361,4 +367,4 @@ def test_a_busy_port_gets_no_code(tmp_path: Path) -> None:
             assert (tmp_path / "opened").read_text() == f"{file.as_uri()}\n", "the code is in no argument"
             assert (link in file.read_text(), file.stat().st_mode & 0o777) == (True, 0o600)
 
-        with_site(tmp_path, scenario, PageOptions(Address("127.0.0.1", port)))
+        with_site(tmp_path, scenario, WebUiOptions(Address("127.0.0.1", port)))

@@ -1,8 +1,8 @@
-"""Measures the web page of a large cluster: a real manager, gateway and Chromium, and simulated nodes.
+"""Measures the web UI of a large cluster: a real manager, gateway and Chromium, and simulated nodes.
 
 It prints the time to the first view, the time from a write to the DOM, the browser's CPU for each change that it draws,
 and the CPU of the gateway and of the leader with 0, 1 and 20 open pages. One page is Chromium's, and the others are
-WebSocket clients that make the calls of the board. With --hold, it only serves the page until it is interrupted.
+WebSocket clients that make the calls of the board. With --hold, it only serves the web UI until it is interrupted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import orch
 from orch_model.labels import NAMESPACE_LABEL
-from orch_playground.page import page_command
+from orch_playground.web_ui import web_ui_command
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_support.cancellation import TaskGroup
@@ -84,12 +84,12 @@ class Bench:
         self.cluster, self.client, self.url, self.gateway_pid = cluster, client, url, gateway_pid
 
     async def link(self) -> str:
-        return f"{self.url}/#code={await self.client.page.issue_code()}"
+        return f"{self.url}/#code={await self.client.web_ui.issue_code()}"
 
     async def open_page(self, browser: Browser) -> tuple[Page, float]:
         """Signs in with an empty cache. Returns the page, and the milliseconds until it showed the board."""
         page = await browser.new_page(viewport={"width": 1440, "height": 900})
-        page.on("pageerror", lambda error: print("error in the page:", error))
+        page.on("pageerror", lambda error: print("error in the web UI:", error))
         await page.add_init_script(PROBE)
         await page.goto(await self.link())
         async with asyncio.timeout(60):
@@ -107,7 +107,7 @@ class Bench:
         raise RuntimeError("the gateway has closed a page's connection")
 
     async def latency_ms(self, page: Page, tasks: int, extra: int) -> float:
-        """Scales a service, and returns how long it took from before the write until the page had drawn it."""
+        """Scales a service, and returns how long it took from before the write until the web UI had drawn it."""
         test = f"document.querySelector('.head p').textContent.includes('of {tasks + extra} tasks')"
         await page.evaluate(f"void (window.next = drawn(() => {test}))")
         began_ms = time.time() * 1000
@@ -177,7 +177,7 @@ class Bench:
 
 @asynccontextmanager
 async def drawing(page: Page, name: str) -> AsyncIterator[None]:
-    """Prints the CPU time of the page's main thread during the block, divided by the changes that it drew."""
+    """Prints the CPU time of the web UI's main thread during the block, divided by the changes that it drew."""
 
     async def counters(session: CDPSession) -> tuple[float, int]:
         metrics = {item["name"]: item["value"] for item in (await session.send("Performance.getMetrics"))["metrics"]}
@@ -199,7 +199,7 @@ async def keep_sampling(cluster: SimulatedCluster) -> None:
 
 
 async def hold(bench: Bench) -> None:
-    """Serves the page while one service keeps running out of memory."""
+    """Serves the web UI while one service keeps running out of memory."""
     print(f"Sign in at {await bench.link()}")
     print(f"For another address: ORCH_HOST=unix://{bench.cluster.socket} orch ui --local")
     while True:
@@ -223,7 +223,7 @@ async def main(options: argparse.Namespace, directory: Path) -> None:
         gc.freeze()
         resources.callback(asyncio.create_task(keep_sampling(cluster)).cancel)
         with socket.create_server(("127.0.0.1", 0)) as listening:
-            gateway = await asyncio.create_subprocess_exec(*page_command(f"--host={host}"), stdin=listening.fileno())
+            gateway = await asyncio.create_subprocess_exec(*web_ui_command(f"--host={host}"), stdin=listening.fileno())
             url = f"http://127.0.0.1:{listening.getsockname()[1]}"
         resources.push_async_callback(gateway.wait)
         resources.callback(gateway.kill)
