@@ -83,7 +83,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "logs": Subcommand("logs:LOGS", "Show the logs of a service or task", shortcuts=("logs",), common=True),
             "scale": Subcommand("service:SCALE", "Set the number of replicas"),
             "rebalance": Subcommand(
-                "rebalance:REBALANCE", "Even out replicas over the nodes", shortcuts=("rebalance",)
+                "rebalance:REBALANCE", "Spread replicas evenly over the nodes", shortcuts=("rebalance",)
             ),
             "rollback": Subcommand("service:ROLLBACK", "Return services to the last version that ran"),
             "promote": Subcommand("service:PROMOTE", "Continue an update past its canaries"),

@@ -161,7 +161,7 @@ class Services(Objects[Service]):
             return await self._connection.control.PlanScale(_scales({reference: replicas}), timeout=APPLY_TIMEOUT_S)
 
     async def rebalance(self, *targets: str, dry_run: bool = False) -> RebalanceResponse:
-        """Starts the moves that even out stacks or services, by default all. Returns them, and what cannot move.
+        """Starts the moves that rebalance stacks or services, by default all. Returns them, and what cannot move.
 
         While earlier moves of these services are unfinished, it returns those and starts none.
 

@@ -434,7 +434,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Rebalance(self, request, context):
-        """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those.
+        """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

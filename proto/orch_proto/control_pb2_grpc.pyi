@@ -65,7 +65,7 @@ class ControlStub:
     PlanNodeRemoval: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]
     """Performs a dry run of the Remove of a node."""
     Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
-    """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
+    """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
     SetTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]
     """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
     ListTeams: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]
@@ -164,7 +164,7 @@ class ControlAsyncStub(ControlStub):
     PlanNodeRemoval: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]  # type: ignore[assignment]
     """Performs a dry run of the Remove of a node."""
     Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
-    """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
+    """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
     SetTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
     """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
     ListTeams: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]  # type: ignore[assignment]
@@ -368,7 +368,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RebalanceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RebalanceResponse, _abc.Awaitable[_control_pb2.RebalanceResponse]]:
-        """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
+        """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
 
     @_abc_1.abstractmethod
     def SetTeam(

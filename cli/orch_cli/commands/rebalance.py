@@ -1,4 +1,4 @@
-"""``orch rebalance``: evens out replicas over the nodes."""
+"""``orch rebalance``: spreads replicas evenly over the nodes."""
 
 from __future__ import annotations
 

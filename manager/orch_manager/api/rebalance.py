@@ -79,7 +79,7 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
 
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
-    """Returns the moves that even out some services, and why their other tasks cannot move."""
+    """Returns the moves that rebalance some services, and why their other tasks cannot move."""
     plan = RebalanceResponse()
     nodes = NodeSet()
     live = (task for service in services for task in _live(reader, service))
@@ -109,7 +109,7 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
             reason = f"{node_name(reader, task.node_id)} has {here} replicas and {target} has {there}"
         else:
             spread = _differing_preference(task, nodes.infos[task.node_id].node, nodes.infos[target_id].node)
-            reason = f"that evens out {spread or 'the number of tasks on the nodes'}"
+            reason = f"that balances {spread or 'the number of tasks on the nodes'}"
         move = TaskMove(state=QUEUED, node_id=target_id, node_name=target, reason=reason)
         plan.moves.append(_planned(reader, task, move))
     return plan

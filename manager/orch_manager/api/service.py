@@ -258,7 +258,7 @@ class ControlService(ControlServicer):
         return await self.transfers.plan_restore(request.start)
 
     async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
-        """Evens out replicas."""
+        """Rebalances the replicas of services over the nodes."""
         del context
         return await rebalance(self._store, request)
 

@@ -1,4 +1,4 @@
-"""A rebalance evens out replicas without losing one, on a whole manager in virtual time."""
+"""A rebalance spreads replicas evenly without losing one, on a whole manager in virtual time."""
 
 from __future__ import annotations
 
@@ -287,5 +287,5 @@ async def storm(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_rebalancing_under_faults(seed: int) -> None:
-    """Leader kills, node failures, crashes, drains and deploys leave no move stuck, and a last run evens all out."""
+    """Leader kills, node failures, crashes, drains and deploys leave no move stuck, and a last run balances everything."""
     run(storm(seed))

@@ -1,6 +1,6 @@
-"""Finds the fewest moves that even out tasks, without any I/O. See docs/decisions/0087-rebalance.md.
+"""Finds the fewest moves that rebalance tasks, without any I/O. See docs/decisions/0087-rebalance.md.
 
-Evening out one service at a time can leave the nodes uneven, so all services are solved together as a flow problem.
+Rebalancing one service at a time can leave the nodes uneven, so all services are solved together as a flow problem.
 
 Tasks flow from their service, through its spread preferences and their node, into one sink. Each arc costs the square
 of its tasks, weighted in the scheduler's order of ranking, and a move costs least of all. Pushing tasks round cycles of
