@@ -57,7 +57,7 @@ class ContainerRequest:
     groups: tuple[str, ...] = ()
     quota_group: str = ""
     #: The ID of the container whose network namespace it shares.
-    partner: str = ""
+    sidecar_target: str = ""
 
 
 #: Receives a task ID, and the action and attributes of a container event.
@@ -95,8 +95,8 @@ class Runtime:
         plan["stdin_closable"] = request.stdin_closable
         if request.quota_group:
             plan["group"] = request.quota_group
-        if request.partner:
-            plan["partner"] = request.partner
+        if request.sidecar_target:
+            plan["partner"] = request.sidecar_target
         plan["attachable"] = not start
         operation = names.OP_RUN if start else names.OP_CREATE
         return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))

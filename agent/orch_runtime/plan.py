@@ -221,5 +221,6 @@ class Plan(TypedDict):
     #: The quota group that holds the container's cgroup.
     group: NotRequired[str]
     #: The running container whose network namespace this one joins. When that exits, this one is killed.
+    #: The key is the old word for a sidecar's target, because a supervisor of 0.2.0 reads it too.
     partner: NotRequired[str]
     log: LogPlan | None

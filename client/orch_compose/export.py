@@ -14,7 +14,7 @@ from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
-from orch_model.services.pods import SERVICE_PREFIX, partner_of
+from orch_model.services.pods import SERVICE_PREFIX, sidecar_target
 from orch_model.volumes.policies import record_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto import types_pb2 as types
@@ -110,9 +110,9 @@ class _Writer:
                     route[key] = self._declare("secrets", route[key])
         self._add_secret_variables(table, spec)
         _drop_unapplied_labels(table, spec)
-        partner = partner_of(task)
+        target = sidecar_target(task)
         rest = {
-            "network_mode": SERVICE_PREFIX + self._key(partner) if partner else "",
+            "network_mode": SERVICE_PREFIX + self._key(target) if target else "",
             "ports": [_port(port) for port in table.pop("ports", ())],
             "privileged": container.privileges.privileged,
             "security_opt": list(_security_options(spec)),
@@ -228,7 +228,7 @@ def _put_mode(table: _Table, spec: ServiceSpec) -> None:
     mode = spec.mode.WhichOneof("mode") or "replicated"
     if mode != "replicated":
         _put(table, "deploy.mode", mode.replace("_", "-"))
-    if partner_of(spec.task):  # it follows its partner's count
+    if sidecar_target(spec.task):  # it follows its main service's count
         deploy = {key: value for key, value in table.pop("deploy", {}).items() if key != "replicas"}
         if deploy:
             table["deploy"] = deploy

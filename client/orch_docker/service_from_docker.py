@@ -18,7 +18,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.network.published_ports import is_wildcard
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.port_checks import has_port_check, set_port_check
 from orch_model.x_orch_settings import SETTINGS, Setting, ignored_labels
 from orch_proto import defaults
@@ -59,8 +59,8 @@ def read_service_spec(
         del sent.task.networks[:]
         sent.mode.CopyFrom(seen.mode)
         name = stored.annotations.name
-        partner = partner_of(stored.task)
-        warnings.append(f"service {name} stays in the pod of {partner}: only `orch deploy` can change network_mode")
+        target = sidecar_target(stored.task)
+        warnings.append(f"service {name} stays in the pod of {target}: only `orch deploy` can change network_mode")
     spec = copy.deepcopy(stored)
     apply_changes(spec, seen, sent)
     if spec.task.container.healthcheck.test:  # a new command replaces an HTTP or TCP check, and NONE disables it
@@ -92,7 +92,7 @@ def _is_sidecar_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: M
     stack = stored.annotations.labels.get(NAMESPACE_LABEL, "")
     default = (network_ids.get(f"{stack}_default"), [stored.annotations.name.removeprefix(f"{stack}_")])
     networks = [(item.target, list(item.aliases)) for item in sent.task.networks]
-    return bool(partner_of(stored.task)) and networks == [default]
+    return bool(sidecar_target(stored.task)) and networks == [default]
 
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:

@@ -842,15 +842,15 @@ class Replacement(_message.Message):
     DESIRED_STATE_FIELD_NUMBER: _builtins.int
     NOT_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
     RESTART_COUNT_FIELD_NUMBER: _builtins.int
-    PARTNER_TASK_ID_FIELD_NUMBER: _builtins.int
+    TARGET_TASK_ID_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     replaces: _builtins.str
     desired_state: _types_pb2.TaskState.ValueType
     """READY during the restart delay, otherwise RUNNING."""
     not_before_unix_ms: _builtins.int
     restart_count: _builtins.int
-    partner_task_id: _builtins.str
-    """In a pod: the partner's task, which may have been replaced too."""
+    target_task_id: _builtins.str
+    """For a sidecar: the task whose network it shares, which may have been replaced too."""
     def __init__(
         self,
         *,
@@ -859,11 +859,11 @@ class Replacement(_message.Message):
         desired_state: _types_pb2.TaskState.ValueType = ...,
         not_before_unix_ms: _builtins.int = ...,
         restart_count: _builtins.int = ...,
-        partner_task_id: _builtins.str = ...,
+        target_task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired_state", b"desired_state", "not_before_unix_ms", b"not_before_unix_ms", "partner_task_id", b"partner_task_id", "replaces", b"replaces", "restart_count", b"restart_count", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired_state", b"desired_state", "not_before_unix_ms", b"not_before_unix_ms", "replaces", b"replaces", "restart_count", b"restart_count", "target_task_id", b"target_task_id", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

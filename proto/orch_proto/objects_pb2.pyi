@@ -133,7 +133,7 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     """Its canary has to be promoted. It may be an indirect dependency."""
     WAIT_REASON_STOPPED_ROLLOUT: _WaitReason.ValueType  # 3
     """Its rollout is paused or was rolled back."""
-    WAIT_REASON_PARTNER: _WaitReason.ValueType  # 4
+    WAIT_REASON_SIDECAR_TARGET: _WaitReason.ValueType  # 4
     """The service whose network this one shares was removed."""
     WAIT_REASON_STOPPED_SERVICE: _WaitReason.ValueType  # 10
     """`orch stack stop` holds the dependency, which may be an indirect one."""
@@ -151,7 +151,7 @@ WAIT_REASON_PROMOTION: WaitReason.ValueType  # 2
 """Its canary has to be promoted. It may be an indirect dependency."""
 WAIT_REASON_STOPPED_ROLLOUT: WaitReason.ValueType  # 3
 """Its rollout is paused or was rolled back."""
-WAIT_REASON_PARTNER: WaitReason.ValueType  # 4
+WAIT_REASON_SIDECAR_TARGET: WaitReason.ValueType  # 4
 """The service whose network this one shares was removed."""
 WAIT_REASON_STOPPED_SERVICE: WaitReason.ValueType  # 10
 """`orch stack stop` holds the dependency, which may be an indirect one."""
@@ -1319,8 +1319,8 @@ class Service(_message.Message):
     is_retiring: _builtins.bool
     """It is no longer part of its stack's release, but keeps serving until that has succeeded."""
     rolls_with_pod: _builtins.bool
-    """Sidecars only: the pod's owner has the rollout, and `update_status` is a copy. Unset after a change that running
-    pods take in place.
+    """Sidecars only: the pod's main service has the rollout, and `update_status` is a copy. Unset after a change that
+    running pods take in place.
     """
     highest_spec_version: _builtins.int
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
@@ -1878,7 +1878,7 @@ class Task(_message.Message):
     MOVE_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
-    PARTNER_TASK_ID_FIELD_NUMBER: _builtins.int
+    TARGET_TASK_ID_FIELD_NUMBER: _builtins.int
     REPLACED_FOR_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1919,10 +1919,10 @@ class Task(_message.Message):
     """The stopping task may be answering requests to its service's routes. Set only in assignments."""
     stop_first_reason: _builtins.str
     """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
-    partner_task_id: _builtins.str
+    target_task_id: _builtins.str
     """In a pod: the task whose network namespace this one shares. It runs only while that task does."""
     replaced_for: _builtins.str
-    """On the task that owns a pod: the name of the sidecar for which the pod is being replaced."""
+    """On the main task of a pod: the name of the sidecar for which the pod is being replaced."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     @_builtins.property
@@ -2001,13 +2001,13 @@ class Task(_message.Message):
         move: Global___TaskMove | None = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
         runs: Global___EarlierRuns | None = ...,
-        partner_task_id: _builtins.str = ...,
+        target_task_id: _builtins.str = ...,
         replaced_for: _builtins.str = ...,
         team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

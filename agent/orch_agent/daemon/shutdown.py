@@ -165,8 +165,8 @@ class NodeShutdown:
         )
 
     def _longest_stop_s(self, limit_s: float) -> float:
-        sidecars = (each.prepared for each in self._worker.controllers.values() if each.task.partner_task_id)
-        sidecars_s = max((each.stop_grace_s for each in sidecars if each), default=0)  # their partners stop after them
+        sidecars = (each.prepared for each in self._worker.controllers.values() if each.task.target_task_id)
+        sidecars_s = max((each.stop_grace_s for each in sidecars if each), default=0)  # main tasks stop after them
         stops_s = []
         for controller in self._worker.controllers.values():
             if controller.prepared and not controller.is_finished:

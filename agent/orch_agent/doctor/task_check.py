@@ -40,12 +40,12 @@ class TaskDoctor:
         if task is None:
             return TaskExamineResult()
         checks = [self._check_cpu(task.id)]
-        owner = tasks.get(task.partner_task_id or task.id)
-        if owner is not None and owner.spec.container.namespaces.network != "host":
-            namespace = self.namespaces / f"task-{owner.id}"
-            addresses = [each.addresses[0].partition("/")[0] for each in owner.networks if each.addresses]
+        main_task = tasks.get(task.target_task_id or task.id)
+        if main_task is not None and main_task.spec.container.namespaces.network != "host":
+            namespace = self.namespaces / f"task-{main_task.id}"
+            addresses = [each.addresses[0].partition("/")[0] for each in main_task.networks if each.addresses]
             if addresses:
-                checks.append(_check_dns(namespace, owner.service_name))
+                checks.append(_check_dns(namespace, main_task.service_name))
             if addresses and call.port:
                 checks.append(check_port(str(namespace), addresses, call.port))
         return TaskExamineResult(findings=filter(None, await asyncio.gather(*checks)))

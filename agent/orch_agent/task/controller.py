@@ -35,7 +35,7 @@ from orch_agent.task.hooks import run_hooks
 from orch_agent.task.pods import PodLink
 from orch_agent.task.preparation import PreparedTask
 from orch_agent.task.record import TaskRecord
-from orch_agent.task.setup.partner import join_partner
+from orch_agent.task.setup.sidecar import join_target
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import delete_container, send_signal, terminate, thaw
@@ -140,7 +140,7 @@ class TaskController:
 
     @property
     def has_network(self) -> bool:
-        """Whether the task is attached to its networks, or uses those of its partner."""
+        """Whether the task is attached to its networks, or uses those of its pod's main task."""
         return (self.prepared is not None or self._started) and not self.is_finished
 
     @property
@@ -330,11 +330,11 @@ class TaskController:
         if self._device_hooks:
             await self._device_hooks.before_start(self.prepared.node_hooks)
         self._pod.started()
-        if (partner := self._pod.partner) is not None:
+        if (target := self._pod.target) is not None:
             directory = self._context.records.directory(self.task.id)
-            await run_for_stack(self.task, join_partner, self.task, self._pod.addresses, directory, partner.pid)
+            await run_for_stack(self.task, join_target, self.task, self._pod.addresses, directory, target.pid)
             if self._pod.must_stop:
-                raise TaskFailure("cannot start: its partner is stopping", types.FAILURE_REASON_START)
+                raise TaskFailure("cannot start: its main service is stopping", types.FAILURE_REASON_START)
         try:
             async with self._context.freezes.thawed(self.task):
                 started = await self.start_gate.start(self._context.runtime, self.task.id, self.prepared.request)
@@ -350,13 +350,13 @@ class TaskController:
             await self._device_hooks.after_start(started.pid)
 
     @property
-    def pod_owner(self) -> objects.Task:
-        """The task whose network this one uses. Without a partner, that is the task itself."""
-        return self._pod.owner
+    def main_task(self) -> objects.Task:
+        """The task whose network this one uses. Unless it is a sidecar, that is the task itself."""
+        return self._pod.main_task
 
     async def connect(self, port: int) -> socket.socket:
         """Connects to one of the task's TCP ports. Raises OSError."""
-        return await self._context.preparer.networks.connect(self.pod_owner, port)
+        return await self._context.preparer.networks.connect(self.main_task, port)
 
     async def _watch(self) -> None:
         """Monitors the container until it exits, becomes unhealthy or must stop."""
@@ -461,8 +461,8 @@ class TaskController:
             self.tracker.report()
 
     def _mark_pod_running(self, message: str) -> None:
-        """Reports RUNNING, now that no sidecar is awaited. If this task is a sidecar, its partner stops awaiting it."""
-        self._pod.release_partner()
+        """Reports RUNNING, now that no sidecar is awaited. If this task is a sidecar, its target stops awaiting it."""
+        self._pod.release_target()
         if self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())
             self._context.records.try_write_status(self.task.id, self.status)
@@ -470,7 +470,7 @@ class TaskController:
     def _handle_exit(self, exit_status: ContainerExit) -> None:
         self.tracker.record_exit(exit_status)
         if self._pod.must_stop:
-            self._finish(types.TASK_STATE_SHUTDOWN, "stopped because its partner is down")
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped because its main service is down")
         elif failure := exit_failure(exit_status):
             self._fail(self._kill_reason or failure)
         else:

@@ -46,7 +46,7 @@ class User(Protocol):
 
     @property
     def has_network(self) -> bool:
-        """Whether the task is attached to its networks, or uses those of its partner."""
+        """Whether the task is attached to its networks, or uses those of its pod's main task."""
 
 
 class _Saved(msgspec.Struct):
@@ -181,15 +181,15 @@ class NodeLeases:
             return
         async with self._lock:
             namespaces = self._namespaces()
-            owner = next((key for key, members in namespaces.items() if user in members), None)
-            if owner is None or not self._volumes_of(namespaces[owner], self._until_ms):
+            main_id = next((key for key, members in namespaces.items() if user in members), None)
+            if main_id is None or not self._volumes_of(namespaces[main_id], self._until_ms):
                 return
-            members = namespaces[owner]
+            members = namespaces[main_id]
             if bypass := self._bypass(members):
                 why = f"{bypass}, which a volume with failover does not allow: remove one of the two"
                 raise TaskFailure(why, FAILURE_REASON_START)
             try:
-                await self._set_fence(owner, members)
+                await self._set_fence(main_id, members)
             except (LinkLost, LinkRefused) as error:
                 raise TaskFailure(f"cannot set up the lease: {error}", FAILURE_REASON_NETWORK) from error
 
@@ -204,8 +204,8 @@ class NodeLeases:
                 # A fence without a mark would never be renewed, so the mark comes first and goes last.
                 await asyncio.to_thread(self._write, dict(self._until_ms), marked - self._on_disk)
                 self._on_disk |= marked
-                for owner, members in self._namespaces_of(marked | lifted).items():
-                    if not await self._try_fence(owner, members):
+                for main_id, members in self._namespaces_of(marked | lifted).items():
+                    if not await self._try_fence(main_id, members):
                         failed.update(self._volumes_of(members, marked | lifted))
                 for volume in lifted - failed:
                     self._on_disk.discard(volume)
@@ -216,20 +216,20 @@ class NodeLeases:
                 return
             self._fenced |= (marked - failed) & self._until_ms.keys()
 
-    async def _try_fence(self, owner: str, members: Collection[User]) -> bool:
+    async def _try_fence(self, main_id: str, members: Collection[User]) -> bool:
         if any(each.task.spec.container.namespaces.network == "host" for each in members):
             return not self._volumes_of(members, self._until_ms)
         try:
-            await self._set_fence(owner, members)
+            await self._set_fence(main_id, members)
         except (LinkLost, LinkRefused) as error:
-            log.warning("lease.fence_failed", task=owner, why=str(error))
+            log.warning("lease.fence_failed", task=main_id, why=str(error))
             return False
         return not self._bypass(members)
 
-    async def _set_fence(self, owner: str, members: Collection[User]) -> None:
+    async def _set_fence(self, main_id: str, members: Collection[User]) -> None:
         """Gives a namespace the earliest end of its volumes' leases. Without such a volume, it lifts the fence."""
         ends = {volume: self._until_ms[volume] for volume in self._volumes_of(members, self._until_ms)}
-        fields = {"task_id": owner, "until_ms": min(ends.values(), default=None)}
+        fields = {"task_id": main_id, "until_ms": min(ends.values(), default=None)}
         await self._network.call(OP_FENCE, fields, timeout_s=_CALL_TIMEOUT_S, retry=True)
         ended = [volume for volume, until_ms in ends.items() if until_ms <= boot_time_ms()]
         for member in members:
@@ -237,15 +237,15 @@ class NodeLeases:
 
     def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[User]]:
         """Returns the `_namespaces` that have a user of these volumes."""
-        return {owner: users for owner, users in self._namespaces().items() if self._volumes_of(users, volumes)}
+        return {main_id: users for main_id, users in self._namespaces().items() if self._volumes_of(users, volumes)}
 
     def _namespaces(self) -> dict[str, list[User]]:
-        """Returns all tasks in each network namespace, by the task that owns it."""
+        """Returns all tasks in each network namespace, by the ID of its main task."""
         members = defaultdict(list)
-        partners = {user.task.id: user.task.partner_task_id for user in self._users()}
+        targets = {user.task.id: user.task.target_task_id for user in self._users()}
         for user in self._users():
             if user.has_network:
-                members[_namespace_owner(user.task.id, partners)].append(user)
+                members[_main_task_id(user.task.id, targets)].append(user)
         return members
 
     def _volumes_of(self, members: Collection[User], volumes: Collection[str]) -> set[str]:
@@ -289,10 +289,10 @@ class NodeLeases:
         return saved.until_ms if saved.boot_id == boot_id() else {}
 
 
-def _namespace_owner(task_id: str, partners: Mapping[str, str]) -> str:
-    """Follows a task's partners, because a partner may itself share the network of another."""
+def _main_task_id(task_id: str, targets: Mapping[str, str]) -> str:
+    """Returns the ID of the main task of a task's pod. A sidecar's target may itself be a sidecar."""
     seen = set()
-    while task_id not in seen and partners.get(task_id):
+    while task_id not in seen and targets.get(task_id):
         seen.add(task_id)
-        task_id = partners[task_id]
+        task_id = targets[task_id]
     return task_id

@@ -50,7 +50,7 @@ class TaskNetworks:
     async def attach(self, task: objects.Task, dependencies: TaskDependencies) -> str | None:
         """Returns the path of the task's network namespace, or None if it has none. Raises `TaskFailure`."""
         mode = task.spec.container.namespaces.network
-        if mode == "host" or task.partner_task_id:
+        if mode == "host" or task.target_task_id:
             return None
         if not is_standalone(task):  # a container takes its ports when it starts
             await self.check_host_ports(task)
@@ -115,7 +115,7 @@ class TaskNetworks:
 
     def detach(self, task: objects.Task) -> None:
         """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
-        has_own_namespace = task.spec.container.namespaces.network != "host" and not task.partner_task_id
+        has_own_namespace = task.spec.container.namespaces.network != "host" and not task.target_task_id
         if task.networks or has_own_namespace:
             detaching = asyncio.get_running_loop().create_task(
                 self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, retry=True)

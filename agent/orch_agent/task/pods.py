@@ -1,6 +1,6 @@
 """Orders the starts and stops of the tasks that share a network namespace. See docs/decisions/0089-pods.md.
 
-A sidecar starts once its partner is up, and the partner counts as running once its sidecars do. The partner leaves the
+A sidecar starts once its target is up, and the target counts as running once its sidecars do. The target leaves the
 load balancers first, and stops last. When it exits unasked, the supervisor kills its sidecars, with or without an
 agent.
 """
@@ -15,23 +15,23 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_support.waiting import wait_until
 
-#: The links of a node by task ID. A sidecar may be assigned before its partner, and then keeps that one's link alive.
+#: The links of a node by task ID. A sidecar may be assigned before its target, and then keeps that one's link alive.
 PodLinks = WeakValueDictionary[str, "PodLink"]
 
 
 class PodLink:
-    """What a task's partner and sidecars know about it. Most tasks have neither."""
+    """What a task's target and sidecars know about it. Most tasks have neither."""
 
     def __init__(self) -> None:
         #: Set when the leader changes the task, or its pod changes.
         self.changed = asyncio.Event()
-        self.partner: PodLink | None = None
+        self.target: PodLink | None = None
         #: The sidecars whose containers run, by task ID.
         self.running: dict[str, PodLink] = {}
         #: The container's main process once it is started and healthy, otherwise 0.
         self.pid = 0
         self.task = Task()
-        #: The addresses of its host name, unless it has a partner.
+        #: The addresses of its host name, unless it is a sidecar.
         self.own_addresses: list[str] = []
         #: Whether its sidecars have been told to stop.
         self.is_closing = False
@@ -45,18 +45,18 @@ class PodLink:
 
     @staticmethod
     def of(task: Task, status: types.TaskStatus, links: PodLinks, *, has_container: bool) -> PodLink:
-        """Returns the link of a new or adopted task, and introduces it to its partner."""
+        """Returns the link of a new or adopted task, and introduces it to its target."""
         link = links.setdefault(task.id, PodLink())
-        if task.partner_task_id:
-            link.partner = links.setdefault(task.partner_task_id, PodLink())
-            link.partner.sidecars.add(link)
-            link.partner.awaited[task.service_name] = link
+        if task.target_task_id:
+            link.target = links.setdefault(task.target_task_id, PodLink())
+            link.target.sidecars.add(link)
+            link.target.awaited[task.service_name] = link
         link.update(task)
         if has_container:
             link.started()
         if status.state == types.TASK_STATE_RUNNING:
             link.up(status.container.pid, lambda: None)
-            link.release_partner()
+            link.release_target()
         elif status.state > types.TASK_STATE_RUNNING:
             link.ended(status.state)
         return link
@@ -64,39 +64,39 @@ class PodLink:
     @property
     def addresses(self) -> list[str]:
         """The addresses of every host name in the pod."""
-        return self.own_addresses if self.partner is None else self.partner.addresses
+        return self.own_addresses if self.target is None else self.target.addresses
 
     @property
-    def owner(self) -> Task:
+    def main_task(self) -> Task:
         """The task that has the network namespace and the addresses. It is empty until that task is assigned."""
-        return self.task if self.partner is None else self.partner.owner
+        return self.task if self.target is None else self.target.main_task
 
     @property
     def may_start(self) -> bool:
-        """Whether the task has no partner, or one that is up."""
-        if self.partner is None:
+        """Whether the task has no target, or one that is up."""
+        if self.target is None:
             return True
-        return bool(self.partner.pid) and not self.partner.is_closing
+        return bool(self.target.pid) and not self.target.is_closing
 
     @property
     def must_stop(self) -> bool:
-        """Whether its partner has ended, or is waiting for it to stop."""
-        if self.partner is None:
+        """Whether its target has ended, or is waiting for it to stop."""
+        if self.target is None:
             return False
-        return self.partner.is_over or (self.partner.is_closing and self._has_started)
+        return self.target.is_over or (self.target.is_closing and self._has_started)
 
     def update(self, task: Task) -> None:
         """Notes a change by the leader, such as a new desired state or new limits."""
         self.task = task
         self.changed.set()
         if task.desired_state == types.TASK_STATE_REMOVE:
-            self.release_partner()
+            self.release_target()
 
     def started(self) -> None:
         """Notes that the task's container is being created."""
         self._has_started = True
-        if self.partner is not None:
-            self.partner.running[self.task.id] = self
+        if self.target is not None:
+            self.target.running[self.task.id] = self
 
     def up(self, pid: int, on_complete: Callable[[], None]) -> list[str]:
         """Lets the sidecars start, and calls `on_complete` once they have run. Returns the names of those awaited."""
@@ -105,11 +105,11 @@ class PodLink:
         self.notify()
         return sorted(self.awaited)
 
-    def release_partner(self) -> None:
-        """Notes that the partner need not wait for this task to run."""
-        if self.partner is not None and self.partner.awaited.get(self.task.service_name) is self:
-            del self.partner.awaited[self.task.service_name]
-            self.partner.notify()
+    def release_target(self) -> None:
+        """Notes that the target need not wait for this task to run."""
+        if self.target is not None and self.target.awaited.get(self.task.service_name) is self:
+            del self.target.awaited[self.task.service_name]
+            self.target.notify()
 
     def close(self) -> None:
         """Tells the sidecars to stop."""
@@ -118,22 +118,22 @@ class PodLink:
         self.notify()
 
     def ended(self, state: types.TaskState.ValueType = types.TASK_STATE_FAILED) -> None:
-        """Notes that the container is gone. The partner of a task that has failed waits for its replacement."""
+        """Notes that the container is gone. The target of a task that has failed waits for its replacement."""
         self.is_over = True
         self.close()
         self.awaited.clear()
-        if self.partner is not None:
-            self.partner.sidecars.discard(self)
-            self.partner.running.pop(self.task.id, None)
-            self.partner.changed.set()
+        if self.target is not None:
+            self.target.sidecars.discard(self)
+            self.target.running.pop(self.task.id, None)
+            self.target.changed.set()
         if state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_SHUTDOWN):
-            self.release_partner()
+            self.release_target()
 
     async def wait_for_turn(self) -> None:
-        """Keeps a sidecar serving while its stopping partner drains the pod's connections."""
-        partner = self.partner
-        if partner is not None and partner.task.desired_state > types.TASK_STATE_RUNNING:
-            await wait_until(lambda: partner.is_closing or self.is_over, self.changed)
+        """Keeps a sidecar serving while its stopping target drains the pod's connections."""
+        target = self.target
+        if target is not None and target.task.desired_state > types.TASK_STATE_RUNNING:
+            await wait_until(lambda: target.is_closing or self.is_over, self.changed)
 
     async def stop_sidecars(self) -> None:
         """Returns once the sidecars have stopped, each within its own grace period."""

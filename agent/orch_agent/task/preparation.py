@@ -264,7 +264,7 @@ class TaskPreparer:
                 stdin_closable=task.spec.standalone.stdin_once,
                 groups=tuple(group for group in spec.groups if not group.isdecimal()),
                 quota_group=self._policy.quota_group(task),
-                partner=task.partner_task_id,
+                sidecar_target=task.target_task_id,
             ),
             health=plan_health(spec.healthcheck, image.healthcheck, image.shell),
             stop_signal=stop_signal(task, image),

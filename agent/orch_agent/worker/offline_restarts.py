@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_model.services import restart
 from orch_model.services.modes import is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.standalone_runs import carry_over
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -20,7 +20,9 @@ from orch_proto import types_pb2 as types
 
 _Slot = tuple[str, int]
 _RESTARTABLE_STATES = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
-_WITH_PARTNER = restart.RestartDecision(restart=True, delay_ms=0, count=0, reason="its partner was replaced")
+_WITH_TARGET = restart.RestartDecision(
+    restart=True, delay_ms=0, count=0, reason="the task of its main service was replaced"
+)
 
 
 def _by_slot(tasks: Iterable[objects.Task]) -> Mapping[_Slot, list[objects.Task]]:
@@ -46,7 +48,7 @@ def replacements(
     *,
     now_ms: int,
     new_id: Callable[[], str],
-    partners: Sequence[objects.Task] = (),
+    targets: Sequence[objects.Task] = (),
 ) -> list[objects.Task]:
     """Returns replacements for finished tasks.
 
@@ -55,7 +57,7 @@ def replacements(
         acknowledged: the IDs of the tasks whose final status a leader has acknowledged.
         now_ms: the current time in Unix milliseconds.
         new_id: generates task IDs.
-        partners: the tasks of the services whose networks these share.
+        targets: the tasks of the services whose networks these share.
     """
     created = []
     for history in _by_slot(tasks).values():
@@ -63,11 +65,11 @@ def replacements(
         needs_task = all(map(_has_ended, history)) and _should_run(last)
         if not needs_task or last.id in acknowledged:
             continue
-        partner = _live_partner(last, partners) if last.partner_task_id else ""
-        if partner != last.partner_task_id:
-            if partner:  # a new partner always gets its sidecars
-                created.append(_replacement(last, _WITH_PARTNER, now_ms, new_id()))
-                created[-1].partner_task_id = partner
+        target = _live_target(last, targets) if last.target_task_id else ""
+        if target != last.target_task_id:
+            if target:  # a new target always gets its sidecars
+                created.append(_replacement(last, _WITH_TARGET, now_ms, new_id()))
+                created[-1].target_task_id = target
             continue
         if last.status.state not in _RESTARTABLE_STATES or last.spec.standalone.stays_stopped:
             continue
@@ -79,13 +81,13 @@ def replacements(
     return created
 
 
-def _live_partner(sidecar: objects.Task, tasks: Sequence[objects.Task]) -> str:
-    """Returns the ID of a sidecar's partner if that is alive, or else of its replacement by this node, if any."""
-    place = (partner_of(sidecar.spec), sidecar.stack_id, sidecar.slot)
+def _live_target(sidecar: objects.Task, tasks: Sequence[objects.Task]) -> str:
+    """Returns the ID of a sidecar's target if that is alive, or else of its replacement by this node, if any."""
+    place = (sidecar_target(sidecar.spec), sidecar.stack_id, sidecar.slot)
     in_place = [task for task in tasks if (task.service_name, task.stack_id, task.slot) == place]
     live = [task for task in in_place if _should_run(task) and not _has_ended(task)]
-    if any(task.id == sidecar.partner_task_id for task in live):
-        return sidecar.partner_task_id
+    if any(task.id == sidecar.target_task_id for task in live):
+        return sidecar.target_task_id
     return next((task.id for task in live if task.replaces), "")
 
 
@@ -149,5 +151,5 @@ def to_replacement(task: objects.Task) -> dispatcher.Replacement:
         desired_state=task.desired_state,
         not_before_unix_ms=task.not_before_unix_ms,
         restart_count=task.restart_count,
-        partner_task_id=task.partner_task_id,
+        target_task_id=task.target_task_id,
     )

@@ -28,7 +28,7 @@ from orch_agent.worker.reporter import StatusReporter
 from orch_builder.containers import step_containers
 from orch_model.ids import new_id
 from orch_model.services.modes import is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.restart import stop_wait_ms
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
@@ -299,12 +299,12 @@ class Worker:
 
     def _replace_finished(self, service_id: str) -> None:
         tasks = self._snapshots(service_id)
-        names = {partner_of(task.spec) for task in tasks if task.partner_task_id}
-        partners = [
+        names = {sidecar_target(task.spec) for task in tasks if task.target_task_id}
+        targets = [
             each.snapshot() for name in names for each in self.controllers.values() if each.task.service_name == name
         ]
         created = offline_restarts.replacements(
-            tasks, self._acknowledged, now_ms=now_unix_ms(), new_id=new_id, partners=partners
+            tasks, self._acknowledged, now_ms=now_unix_ms(), new_id=new_id, targets=targets
         )
         if not created:
             return

@@ -76,11 +76,11 @@ class Container:
         "on_settled",
         "oom_fd",
         "oom_killed",
-        "partner",
         "pid",
         "pidfd",
         "pipes",
         "shares_pids",
+        "sidecar_target",
         "start_time",
         "started_at_unix_ms",
         "status",
@@ -118,7 +118,7 @@ class Container:
         self.has_stdin = False
         self.has_terminal = False
         self.shares_pids = False
-        self.partner = ""
+        self.sidecar_target = ""
         # The write end of its stdin pipe, or its terminal's master.
         self.input_fd = -1
         self.log: LogPump | None = None
@@ -133,7 +133,7 @@ class Container:
         self.has_stdin = plan["stdin"]
         self.has_terminal = plan["terminal"] is not None
         self.shares_pids = "pid" in plan["shared"]
-        self.partner = plan.get("partner", "")
+        self.sidecar_target = plan.get("partner", "")
 
     def to_wire(self) -> dict[str, object]:
         """Returns the fields of `protocol.ContainerState`."""

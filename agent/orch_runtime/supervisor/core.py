@@ -34,7 +34,7 @@ from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
-from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod, with_partner
+from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod, with_target_network
 from orch_runtime.supervisor.log_writer import LogPump
 from orch_runtime.supervisor.oom import call_on_oom
 from orch_runtime.supervisor.signals import check_has_processes, send_signal
@@ -148,7 +148,7 @@ class Supervisor:
         self._starts.add(container, create)
 
     def _create(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
-        plan = {**with_partner(plan, self.containers), "process": restrict_mknod(plan["process"], self.cgroups)}
+        plan = {**with_target_network(plan, self.containers), "process": restrict_mknod(plan["process"], self.cgroups)}
         readers, stdin = assign_child(self.pool, container, plan, descriptors)
         child = container.child
         assert child is not None
@@ -429,9 +429,9 @@ class Supervisor:
 
     # ---- signals, deletion and updates ----
 
-    def kill_sidecars(self, partner_id: str) -> None:
+    def kill_sidecars(self, target_id: str) -> None:
         """Kills all processes in the containers that share a container's network namespace."""
-        for sidecar in [each for each in self.by_pid.values() if each.partner == partner_id]:
+        for sidecar in [each for each in self.by_pid.values() if each.sidecar_target == target_id]:
             send_signal(self.cgroups, sidecar, signal.SIGKILL, all_processes=False)
             self.cgroups.kill(sidecar.cgroup)
 

@@ -66,18 +66,18 @@ def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
     return {**process, "capabilities": masks}
 
 
-def with_partner(plan: Plan, containers: dict[str, Container]) -> Plan:
-    """Returns a plan that joins the network namespace of its partner, if it has one.
+def with_target_network(plan: Plan, containers: dict[str, Container]) -> Plan:
+    """Returns a plan that joins the network namespace of its target container, if it is a sidecar.
 
     Raises:
-        WrongState: the partner does not run.
+        WrongState: the target does not run.
     """
     if "partner" not in plan:
         return plan
-    partner = containers.get(plan["partner"])
-    if partner is None or partner.status not in (names.STATUS_RUNNING, names.STATUS_PAUSED):
-        raise WrongState("its partner is not running")
-    return {**plan, "network": "path", "netns_path": f"/proc/{partner.pid}/ns/net"}
+    target = containers.get(plan["partner"])
+    if target is None or target.status not in (names.STATUS_RUNNING, names.STATUS_PAUSED):
+        raise WrongState("its main service is not running")
+    return {**plan, "network": "path", "netns_path": f"/proc/{target.pid}/ns/net"}
 
 
 def open_netns(plan: Plan) -> int:

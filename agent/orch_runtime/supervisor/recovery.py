@@ -53,10 +53,10 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
         supervisor.apply_exit(pid, start, status, when)
     thaw_all(supervisor)
     alive = supervisor.alive()
-    # A partner may have exited before its sidecars were adopted.
-    partner_ids = {each.partner for each in alive if each.partner}
-    for partner_id in partner_ids - {each.id for each in alive}:
-        supervisor.kill_sidecars(partner_id)
+    # The target of a sidecar may have exited before the sidecar was adopted.
+    target_ids = {each.sidecar_target for each in alive if each.sidecar_target}
+    for target_id in target_ids - {each.id for each in alive}:
+        supervisor.kill_sidecars(target_id)
     _drop_stale(supervisor)
     _remove_stale_cgroups(supervisor)
     # The keeper may have journaled exits during recovery without sending a notification.

@@ -238,8 +238,8 @@ async def _run_promote_stack(arguments: argparse.Namespace) -> int:
             why = f"{failing.spec.annotations.name}: {promotion_refusal(failing)}"
             advice = f"return with `orch stack rollback {name}`, or go on with `orch stack promote --force {name}`"
             raise CliError(f"cannot promote stack {name}", why, advice)
-        owners = (service for service in services if not service.rolls_with_pod)
-        canaries = [service.id for service in owners if awaits_promotion(service) or promotion_refusal(service)]
+        main_services = (service for service in services if not service.rolls_with_pod)
+        canaries = [service.id for service in main_services if awaits_promotion(service) or promotion_refusal(service)]
         if not canaries:
             why = "none of its services has a canary that awaits promotion"
             raise CliError(f"cannot promote stack {name}", why, f"`orch stack services {name}` shows their state")

@@ -255,7 +255,7 @@ def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> b
     canaries = replicas.running + len(replicas.done)
     if canaries < len(replicas.live) - len(stable):
         return False
-    # Paused nodes count as desired, but get no canary. A sidecar has as many canaries as its partner.
+    # Paused nodes count as desired, but get no canary. A sidecar has as many canaries as its main service.
     if is_global(service) or service.rolls_with_pod:
         return canaries > 0 or desired == 0
     if canaries != wanted:

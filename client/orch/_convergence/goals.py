@@ -172,7 +172,7 @@ class DrainGoal(Goal):
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
         replicas = desired_tasks(stored) or 0
         _, are_additional = canary_count(stored, replicas)
-        if stored.rolls_with_pod:  # the settings are its owner's
+        if stored.rolls_with_pod:  # the settings are its main service's
             are_additional = len({(task.slot, task.spec_version) for task in tasks if _is_live(task)}) >= 2 * replicas
         if has_canary(stored) and not is_global(stored) and are_additional:
             # Additional canaries share the slots of the stable tasks. Here they count as further replicas.

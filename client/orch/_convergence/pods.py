@@ -8,9 +8,9 @@ from typing import Final
 
 from orch._convergence.dependencies import apply_dependencies
 from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress
-from orch_model.services.pods import is_pod_release, partners_of
+from orch_model.services.pods import is_pod_release, target_chain
 from orch_model.services.revisions import has_fallback
-from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service
+from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service
 
 _HOLDS_UP: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
 
@@ -18,22 +18,22 @@ _HOLDS_UP: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
 def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Service]:
     """Returns the services that are in one pod with a named service, including those that are named."""
     specs = {each.spec.annotations.name: each.spec for each in services if not each.pending_delete}
-    owners = {name: [name, *partners_of(spec, specs)][-1] for name, spec in specs.items()}
-    pods = {owners[name] for name in names if name in owners}
+    main_names = {name: [name, *target_chain(spec, specs)][-1] for name, spec in specs.items()}
+    pods = {main_names[name] for name in names if name in main_names}
     staying = (each for each in services if not each.is_retiring or each.spec.annotations.name in names)
-    return [each for each in staying if owners.get(each.spec.annotations.name) in pods]
+    return [each for each in staying if main_names.get(each.spec.annotations.name) in pods]
 
 
 def _awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
-    """Returns the partners and sidecars of each member of a pod that cannot finish without them, by name."""
+    """Returns the targets and sidecars of each member of a pod that cannot finish without them, by name."""
     by_name = {each.spec.annotations.name: each for each in services}
     specs = {name: each.spec for name, each in by_name.items()}
     members: dict[str, list[str]] = {}
     for name in found:
-        for partner in partners_of(specs[name], specs):
-            if partner not in found:
+        for target in target_chain(specs[name], specs):
+            if target not in found:
                 continue
-            for one, other in ((name, partner), (partner, name)):
+            for one, other in ((name, target), (target, name)):
                 if _needs_its_pod(by_name[one], found[one]):
                     members.setdefault(one, []).append(other)
     return members
@@ -51,9 +51,9 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
     own = dict(own)
     for service in services:
         name = service.spec.annotations.name
-        # It came with a release that its partner has given up.
-        waits_for_partner = service.wait.reason == WAIT_REASON_PARTNER and service.wait.service in own
-        if waits_for_partner and name in own and not own[name].running:
+        # It came with a release that its target has given up.
+        waits_for_target = service.wait.reason == WAIT_REASON_SIDECAR_TARGET and service.wait.service in own
+        if waits_for_target and name in own and not own[name].running:
             own[name] = replace(own[name], status=ServiceConvergence.ROLLED_BACK)
     while True:
         found = {each.name: each for each in apply_dependencies(services, own)}

@@ -16,7 +16,7 @@ from orch_compose.kubernetes.translation import Translation, dns_label, take, un
 from orch_compose.kubernetes.workloads import add_workload
 from orch_compose.loader import LoadedStack
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
-from orch_model.services.pods import partners_of
+from orch_model.services.pods import target_chain
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
@@ -89,13 +89,13 @@ def translate(loaded: LoadedStack) -> KubernetesManifests:
 
 
 def _pods(out: Translation, services: dict[str, ServiceSpec]) -> dict[str, list[ServiceSpec]]:
-    """Returns the members of each pod, by the name of its owner. Each comes after its partner."""
+    """Returns the members of each pod, by the name of its main service. Each sidecar comes after its target."""
     pods: dict[str, list[ServiceSpec]] = {}
-    for name, spec in sorted(services.items(), key=lambda item: len(partners_of(item[1], services))):
-        partners = partners_of(spec, services)
-        pods.setdefault(partners[-1] if partners else name, []).append(spec)
-        if partners:
-            out.note(name, f"it keeps running, and keeps its network, while {out.key(partners[0])} is down")
+    for name, spec in sorted(services.items(), key=lambda item: len(target_chain(item[1], services))):
+        targets = target_chain(spec, services)
+        pods.setdefault(targets[-1] if targets else name, []).append(spec)
+        if targets:
+            out.note(name, f"it keeps running, and keeps its network, while {out.key(targets[0])} is down")
     return pods
 
 

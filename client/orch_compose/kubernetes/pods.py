@@ -23,7 +23,7 @@ from orch_compose.kubernetes.translation import (
 from orch_model.images.platforms import normal_architecture
 from orch_model.services import constraints
 from orch_model.services.container_settings import HOST_GATEWAY
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
@@ -35,21 +35,22 @@ _NODE_LABELS: Final = {
 
 
 def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool) -> Table:
-    """Returns the template, and adds the objects that it needs. Each member must come after its partner.
+    """Returns the template, and adds the objects that it needs. Each sidecar must come after its target.
 
-    A partner becomes an init container that keeps running, so it starts before its sidecars and stops after them.
+    A sidecar's target becomes an init container that keeps running, so it starts before its sidecars and stops after
+    them.
     """
-    owner = members[0]
+    main = members[0]
     volumes: list[Table] = []
     init_containers = []
     containers = []
     annotations: Table = {}
     stop_ms = 0
-    partners = {partner_of(spec.task) for spec in members}
+    targets = {sidecar_target(spec.task) for spec in members}
     for sidecar in members[1:]:
         take(sidecar.task.container.namespaces, "network")
-        take(sidecar, "mode")  # that of its partner
-    selector = {"app.kubernetes.io/name": out.name("service", owner.annotations.name)}
+        take(sidecar, "mode")  # that of its main service
+    selector = {"app.kubernetes.io/name": out.name("service", main.annotations.name)}
     add_names(out, members, selector)
     for spec in members:
         own = spec.task.container
@@ -58,14 +59,14 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
         annotations |= take_annotations(own) | take_annotations(own, "oci_annotations")
         mounts = mounts_of(out, spec, volumes, is_global=is_global)
         container = container_of(out, spec) | compact(volumeMounts=mounts)
-        if spec.annotations.name in partners:
+        if spec.annotations.name in targets:
             init_containers.append(container | {"restartPolicy": "Always"})
         else:
             containers.append(container)
-    containers[0] |= compact(ports=add_ports(out, owner, selector))  # The host ports of an init container are ignored.
-    add_ingress(out, owner, selector)
-    if owner.task.container.sysctls:
-        out.note(owner.annotations.name, "a kubelet refuses most sysctls unless it lists them in allowedUnsafeSysctls")
+    containers[0] |= compact(ports=add_ports(out, main, selector))  # The host ports of an init container are ignored.
+    add_ingress(out, main, selector)
+    if main.task.container.sysctls:
+        out.note(main.annotations.name, "a kubelet refuses most sysctls unless it lists them in allowedUnsafeSysctls")
     pod = compact(
         initContainers=init_containers,
         containers=containers,
@@ -74,7 +75,7 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
         # Variables such as DB_PORT=tcp://… break many images, and the token would be mounted below /run/secrets.
         enableServiceLinks=False,
         automountServiceAccountToken=False,
-        **_settings(owner.task.container),
+        **_settings(main.task.container),
         affinity=_affinity(out, members),
     )
     return {"metadata": compact(labels=selector, annotations=annotations), "spec": pod}

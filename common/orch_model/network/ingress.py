@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_model.network.features import HOST, NONE
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec, TaskSpec
 from orch_proto.types_pb2 import Annotations
@@ -24,5 +24,5 @@ def ingress_network(network_id: str = "") -> Network:
 
 def uses_ingress(spec: TaskSpec) -> bool:
     """Returns whether a task joins the network. A standalone container without networks has been disconnected."""
-    lacks_own_network = spec.container.namespaces.network in (HOST, NONE) or partner_of(spec)
+    lacks_own_network = spec.container.namespaces.network in (HOST, NONE) or sidecar_target(spec)
     return not (spec.networks or lacks_own_network or spec.HasField("standalone"))

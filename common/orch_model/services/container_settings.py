@@ -17,7 +17,7 @@ from orch_model.devices import request_problem
 from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
 from orch_model.services.log_tags import tag_problem
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.secret_variables import variable_problems
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
@@ -227,7 +227,7 @@ def _isolation_problems(task: TaskSpec) -> Iterator[str]:
     namespaces = container.namespaces
     seccomp = container.privileges.seccomp
     for field, mode in namespaces.ListFields():
-        is_network_mode = field.name == "network" and (mode == "none" or partner_of(task))
+        is_network_mode = field.name == "network" and (mode == "none" or sidecar_target(task))
         if mode not in ("private", "host") and not is_network_mode:
             yield f"{field.name} namespace {mode!r} is not supported: use host or private"
     if namespaces.network in ("host", "none") and task.networks:

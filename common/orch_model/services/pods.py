@@ -1,8 +1,11 @@
 """Pods: services that run in the network namespace of another service. See docs/decisions/0089-pods.md.
 
-A *sidecar* has ``network_mode: service:NAME`` and names its *partner*, which is in the same stack and may be a sidecar
-itself. The partner that shares nobody's network is the pod's *owner*. It has the networks, ports, routes and replica
-count of the pod, and its tasks decide where the pod runs. A sidecar's task names its partner's in `partner_task_id`.
+A *sidecar* has ``network_mode: service:NAME``. The service that it names is its *target*, which is in the same stack.
+The pod's *main service* is the member that shares nobody's network. It has the networks, ports, routes and replica
+count of the pod, and its tasks (the *main tasks*) decide where the pod runs.
+
+The target is usually the main service, and messages for users call it that. The two differ in a chain, where a sidecar
+names another sidecar. A sidecar's task names the task of its target in `target_task_id`.
 """
 
 from __future__ import annotations
@@ -19,15 +22,15 @@ SERVICE_PREFIX: Final = "service:"
 TOO_LARGE: Final = f"a pod has at most {defaults.POD_SERVICES} services: put some of them on a network instead"
 
 
-def partner_of(task: TaskSpec) -> str:
+def sidecar_target(task: TaskSpec) -> str:
     """Returns the full name of the service whose network a task shares, or an empty string."""
     mode = task.container.namespaces.network
     return mode.removeprefix(SERVICE_PREFIX) if mode.startswith(SERVICE_PREFIX) else ""
 
 
-def keeps_partner(service: Service) -> bool:
-    """Returns whether the previous version of a service has the same partner, so that it can stand in for this one."""
-    return partner_of(service.spec.task) == partner_of(service.previous.spec.task)
+def keeps_sidecar_target(service: Service) -> bool:
+    """Returns whether the previous version of a service has the same target, so that it can stand in for this one."""
+    return sidecar_target(service.spec.task) == sidecar_target(service.previous.spec.task)
 
 
 def pod_version(revision: Service | Revision) -> int:
@@ -40,15 +43,15 @@ def is_pod_release(service: Service) -> bool:
     return service.HasField("previous") and pod_version(service) != pod_version(service.previous)
 
 
-def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:
-    """Returns the names of a service's partner, of that one's partner and so on. The last one is the pod's owner.
+def target_chain(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:
+    """Returns the names of a sidecar's target, of that service's target and so on, up to the pod's main service.
 
     `specs` has the stack's services by name. The list ends with a name that is missing there, or that closes a cycle,
     or once it is too long for a pod.
     """
     names: list[str] = []
     while len(names) < defaults.POD_SERVICES:
-        name = partner_of(spec.task)
+        name = sidecar_target(spec.task)
         if not name or name in names:
             break
         names.append(name)
@@ -57,7 +60,7 @@ def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str
 
 
 def replacement_reason(task: Task) -> str:
-    """Returns why a sidecar has asked for this owner's pod to be replaced, or an empty string."""
+    """Returns why a sidecar has asked for the pod of this main task to be replaced, or an empty string."""
     if not task.replaced_for:
         return ""
     return f"{task.replaced_for}, which is in its pod, needs a new version or another node"
@@ -65,7 +68,7 @@ def replacement_reason(task: Task) -> str:
 
 def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yields each setting that a sidecar cannot have: its key in a stack file, and the problem with advice."""
-    if not (partner := partner_of(spec.task)):
+    if not (target := sidecar_target(spec.task)):
         return
     container = spec.task.container
     settings = {
@@ -86,34 +89,34 @@ def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         "deploy.placement.max_replicas_per_node": spec.task.placement.max_replicas_per_node,
     }
     for key in filter(settings.get, settings):
-        yield key, f"it shares the network and the nodes of {partner}, so it cannot have {key}: move that to {partner}"
+        yield key, f"it shares the network and the nodes of {target}, so it cannot have {key}: move that to {target}"
     if not _is_service(spec):
-        advice = f"make it a replicated service, or put it on a network, where its traffic bypasses {partner}"
-        yield "network_mode", f"a job or a container cannot share the network of {partner}: {advice}"
+        advice = f"make it a replicated service, or put it on a network, where its traffic bypasses {target}"
+        yield "network_mode", f"a job or a container cannot share the network of {target}: {advice}"
 
 
-def partner_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
-    """Returns why a sidecar cannot join its partner, or an empty string. `specs` has the stack's services by name."""
-    name = partner_of(spec.task)
-    if spec.annotations.name in partners_of(spec, specs):
+def sidecar_target_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
+    """Returns why a sidecar cannot join its target, or an empty string. `specs` has the stack's services by name."""
+    name = sidecar_target(spec.task)
+    if spec.annotations.name in target_chain(spec, specs):
         return "services cannot share each other's networks in a cycle: remove network_mode from one of them"
-    if (partner := specs.get(name)) is None:
+    if (target := specs.get(name)) is None:
         return f"{name} is not a service of the same stack: name one that is"
-    if not _is_service(partner):
+    if not _is_service(target):
         return f"{name} is a job or a container, whose network ends with it: name a service"
-    if partner.task.container.namespaces.network == "host":
+    if target.task.container.namespaces.network == "host":
         return f"{name} uses the node's network: write network_mode: host for both"
-    if spec.mode.HasField("global") != partner.mode.HasField("global"):
+    if spec.mode.HasField("global") != target.mode.HasField("global"):
         return f"it has one task for each task of {name}, so it cannot have another mode: give both the same mode"
-    is_narrower = not set(spec.task.placement.constraints) <= set(partner.task.placement.constraints)
+    is_narrower = not set(spec.task.placement.constraints) <= set(target.task.placement.constraints)
     is_stranded = is_narrower and spec.mode.HasField("global")
     return f"it runs on every node that {name} runs on: add its constraints to {name}" if is_stranded else ""
 
 
 def count_problem(spec: ServiceSpec) -> str:
-    """Returns the message for a sidecar that asks for another replica count than its partner has."""
-    partner = partner_of(spec.task)
-    return f"it has one task for each task of {partner}, so it has no replica count of its own: scale {partner} instead"
+    """Returns the message for a sidecar that asks for another replica count than its target has."""
+    target = sidecar_target(spec.task)
+    return f"it has one task for each task of {target}, so it has no replica count of its own: scale {target} instead"
 
 
 def _is_service(spec: ServiceSpec) -> bool:

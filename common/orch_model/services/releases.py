@@ -61,7 +61,7 @@ def is_paused_by_failure(service: Service) -> bool:
 def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
     """Returns the revisions that can have or get tasks. Unlike `serving_specs`, also one that is being rolled back."""
     is_unfinished = service.update_status.state in UNFINISHED or is_waiting(service)
-    is_unfinished |= service.rolls_with_pod and has_fallback(service)  # a renamed owner is new, and has no update
+    is_unfinished |= service.rolls_with_pod and has_fallback(service)  # a renamed main service has no update
     return (service.spec, service.previous.spec) if is_unfinished and service.HasField("previous") else (service.spec,)
 
 

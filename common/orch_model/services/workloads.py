@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_proto.objects_pb2 import Service
 
 
@@ -16,7 +16,7 @@ class Workload(enum.Enum):
     GLOBAL = "global"
     JOB = "job"
     SCHEDULED_JOB = "scheduled job"
-    #: A member of a pod that follows its partner's tasks. The pod's owner is replicated or global.
+    #: A member of a pod that follows the tasks of its target. The pod's main service is replicated or global.
     SIDECAR = "sidecar"
     #: A standalone container, which is a service with one slot.
     CONTAINER = "container"
@@ -28,6 +28,6 @@ def workload_of(service: Service) -> Workload:
         return Workload.CONTAINER
     if is_job(service):
         return Workload.SCHEDULED_JOB if is_scheduled(service) else Workload.JOB
-    if partner_of(service.spec.task):
+    if sidecar_target(service.spec.task):
         return Workload.SIDECAR
     return Workload.GLOBAL if is_global(service) else Workload.REPLICATED

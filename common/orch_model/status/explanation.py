@@ -30,7 +30,7 @@ from orch_model.services.modes import (
     slot_of,
     start_command,
 )
-from orch_model.services.pods import partner_of, replacement_reason
+from orch_model.services.pods import replacement_reason, sidecar_target
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
@@ -309,10 +309,12 @@ def _dormant_state(service: Service) -> str:
 def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
     if is_waiting(service):
         yield Step(0, WARNING, f"{service.spec.annotations.name} {service.wait.message}")
-    if partner := partner_of(service.spec.task):
-        yield Step(0, DETAIL, f"it runs one task beside each task of {partner}, whose network it shares")
+    if target := sidecar_target(service.spec.task):
+        yield Step(0, DETAIL, f"it runs one task beside each task of {target}, whose network it shares")
     peers = (each.spec for each in snapshot.services.values() if each.stack_id == service.stack_id)
-    if sidecars := [each.annotations.name for each in peers if partner_of(each.task) == service.spec.annotations.name]:
+    if sidecars := [
+        each.annotations.name for each in peers if sidecar_target(each.task) == service.spec.annotations.name
+    ]:
         yield Step(0, DETAIL, f"its tasks are placed and replaced together with {', '.join(sorted(sidecars))}, as pods")
     if service.spec.HasField("autoscale") and not is_dormant(service):
         bounds = service.spec.autoscale

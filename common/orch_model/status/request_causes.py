@@ -8,7 +8,7 @@ from shlex import quote
 from typing import Final, NamedTuple
 
 from orch_model.services.modes import desired_tasks, is_stopped
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import FailingRoute, Service
@@ -117,13 +117,13 @@ def likely_dependencies(service: Service, members: Sequence[Service], stack: str
     text = " ".join([*container.env, *container.entrypoint, *container.args])
     # A name may have dots, and may be part of a longer one, as in `tasks.db.main`. So every separator becomes a dot.
     dotted = re.sub(r"[^\w-]", ".", f" {text} ")
-    pod = partner_of(service.spec.task) or service.spec.annotations.name
+    pod = sidecar_target(service.spec.task) or service.spec.annotations.name
     for member in members:
         name, task = member.spec.annotations.name, member.spec.task
         has_data = any(mount.type == types.MOUNT_TYPE_VOLUME for mount in task.container.mounts)
         short = name.removeprefix(f"{stack}_")
         is_named = f".{name}." in dotted or f".{short}." in dotted
-        if has_data or is_named or pod in (name, partner_of(task)):
+        if has_data or is_named or pod in (name, sidecar_target(task)):
             yield name
 
 
@@ -135,4 +135,4 @@ def is_scaled_to_zero(service: Service) -> bool:
 
 def scale_up_command(service: Service) -> str:
     """Returns the command that gives a service, or its pod, one replica."""
-    return f"orch service scale {quote(partner_of(service.spec.task) or service.spec.annotations.name)}=1"
+    return f"orch service scale {quote(sidecar_target(service.spec.task) or service.spec.annotations.name)}=1"

@@ -12,7 +12,7 @@ from shlex import join, quote
 from typing import Final
 
 from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_command
-from orch_model.services.pods import partners_of
+from orch_model.services.pods import target_chain
 from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
@@ -194,7 +194,7 @@ def _pod_names(snapshot: Snapshot, service: Service) -> list[str]:
     name, stack = service.spec.annotations.name, snapshot.stack_name(service)
     members = snapshot.services_by_stack[stack] if stack else []
     specs = {each.spec.annotations.name: each.spec for each in members}
-    return [name, *sorted(other for other, spec in specs.items() if name in partners_of(spec, specs))]
+    return [name, *sorted(other for other, spec in specs.items() if name in target_chain(spec, specs))]
 
 
 def _is_due_to_node(route: FailingRoute) -> bool:

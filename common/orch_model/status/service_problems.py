@@ -27,7 +27,7 @@ from orch_model.services.modes import (
     is_stopped,
     slot_of,
 )
-from orch_model.services.pods import partner_of, partners_of
+from orch_model.services.pods import sidecar_target, target_chain
 from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
@@ -45,6 +45,8 @@ from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, WAIT_REASON_STOPPED_R
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted, first_few
 
+#: The topic of the problem of a sidecar whose main service is gone. Problem keys are stored, so it has the old word.
+_LOST_MAIN_SERVICE: Final = "partner"
 _NAMED_SERVICES: Final = 5
 _FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
 _EXITS: Final = (TASK_STATE_COMPLETE, *_FAILURES)
@@ -117,19 +119,19 @@ def _topic(problem: ClusterProblem) -> str:
 
 
 def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[ClusterProblem]]) -> None:
-    """Gives the pauses of a pod's members one cause: the problem of a member, or else the pause of its owner."""
+    """Gives the pauses of a pod's members one cause: the problem of a member, or else the pause of its main service."""
     paused = {each.spec.annotations.name: each.spec for each in services if each.update_status.state in PAUSED}
     pods: dict[str, list[ClusterProblem]] = {}
     for name, spec in paused.items():
-        owner = [name, *partners_of(spec, paused)][-1]
+        main = [name, *target_chain(spec, paused)][-1]
         # `_Check.problems` puts the problem of an update last.
         if found[name] and _topic(found[name][-1]) == "update":
-            pods.setdefault(owner, []).append(found[name][-1])
-    for owner, pauses in pods.items():
-        # A pause with a known cause explains the others best. Among equals, the owner's stands for the pod.
+            pods.setdefault(main, []).append(found[name][-1])
+    for main, pauses in pods.items():
+        # A pause with a known cause explains the others best. Among equals, the main service's stands for the pod.
         candidates = [each for each in pauses if each.caused_by] or pauses
-        of_owner = [each for each in candidates if each.name == owner]
-        first = of_owner[0] if of_owner else candidates[0]
+        of_main = [each for each in candidates if each.name == main]
+        first = of_main[0] if of_main else candidates[0]
         for pause in pauses:
             if pause is not first and not pause.caused_by:
                 found[pause.name][-1] = replace(pause, caused_by=first.caused_by or first.key)
@@ -393,12 +395,14 @@ class _Check:
     def _without_tasks(self) -> Finding | None:
         """Explains replicas that do not even have a task."""
         service = self.service
-        partner = partner_of(service.spec.task)
-        waits_in_pod = is_waiting(service) and bool(partner)
-        if waits_in_pod and partner not in self._snapshot.service_names:
-            cause = f"{partner} was removed"
+        target = sidecar_target(service.spec.task)
+        waits_in_pod = is_waiting(service) and bool(target)
+        if waits_in_pod and target not in self._snapshot.service_names:
+            cause = f"{target} was removed"
             advice = "Deploy both again, or remove this service."
-            return Finding("partner", "has lost its partner", cause, advice, since_unix_ms=service.wait.since_unix_ms)
+            return Finding(
+                _LOST_MAIN_SERVICE, "has lost its main service", cause, advice, since_unix_ms=service.wait.since_unix_ms
+            )
         may_lack_tasks = is_waiting(service) or is_job(service)
         if may_lack_tasks or len(self._live) >= self._expected_tasks():
             return None
@@ -462,7 +466,7 @@ class _Check:
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
         service = self.service
-        if is_stopped(service) or any(_topic(problem) in ("partner", "move") for problem in found[self.name]):
+        if is_stopped(service) or any(_topic(problem) in (_LOST_MAIN_SERVICE, "move") for problem in found[self.name]):
             return None
         causes = (problem for each in service.spec.depends_on for problem in found.get(each.service, ()))
         cause = next(causes, None)

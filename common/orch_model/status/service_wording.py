@@ -13,7 +13,7 @@ from orch_model.request_limits.kinds import as_cpus, as_size
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
@@ -348,7 +348,7 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
     """Describes an automatic rollback. `failed` is a task of the abandoned version."""
     cause = request_failure(service) or "the new version did not come up"
     if service.rolls_with_pod and not failed and not request_failure(service):
-        cause = f"the new version of its pod with {partner_of(service.spec.task)} failed"
+        cause = f"the new version of its pod with {sidecar_target(service.spec.task)} failed"
     if failed:
         cause += f": {failure(snapshot, service, failed, 1).cause}"
     elif unmet := unmet_reason(constraints_of(service.previous.spec.task), snapshot.nodes.values()):

@@ -27,7 +27,7 @@ from orch_model.services.modes import (
     is_stopped,
     start_command,
 )
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import fails_requests, is_rollback, version_has_run
 from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
@@ -283,7 +283,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "schedule": describe_schedule(service) if is_scheduled(service) else "",
         "cron": describe_cron(service),
         "autoscale": f"{bounds.min_replicas} to {bounds.max_replicas} replicas" if bounds.max_replicas else "",
-        "partner": partner_of(spec.task),
+        "main_service": sidecar_target(spec.task),
         "canRollBack": can_roll_back(service),
         "removing": service.pending_delete,
         "retiring": service.is_retiring,

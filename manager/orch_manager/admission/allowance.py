@@ -30,7 +30,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
 from orch_model.services.modes import mention
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import FileSystem, file_system_of, is_local_driver
@@ -151,7 +151,7 @@ class Allowance:
     def _service(self, spec: ServiceSpec) -> Iterator[Excess]:
         yield from self.task_excesses(spec.task)
         yield from _settings(escalations(spec))
-        for name in (partner_of(spec.task), *(item.service for item in spec.depends_on)):
+        for name in (sidecar_target(spec.task), *(item.service for item in spec.depends_on)):
             if name and name not in self._new_services and not self._has_name(Service, name):
                 yield Excess(f"service {name}")
         for route in spec.endpoint.routes:

@@ -8,7 +8,7 @@ from orch_manager.state.pods import pod_services
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import exclusive_volume
-from orch_model.services.pods import TOO_LARGE, count_problem, partner_of, partner_problem, partners_of
+from orch_model.services.pods import TOO_LARGE, count_problem, sidecar_target, sidecar_target_problem, target_chain
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -32,21 +32,21 @@ def admit_pods(
 def _pods(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str, pruned: Collection[str]
 ) -> Iterator[list[ServiceSpec]]:
-    """Yields the members of each pod that a request touches, as they will be. The owner comes first."""
+    """Yields the members of each pod that a request touches, as they will be. The main service comes first."""
     written = {spec.annotations.name: current for spec, current in writes}
     for specs in _specs_by_stack(reader, writes, pruned):
         pods: dict[str, list[ServiceSpec]] = {}
         for name, spec in specs.items():
-            partners = partners_of(spec, specs)
-            if not partners:
+            targets = target_chain(spec, specs)
+            if not targets:
                 continue
-            partner, owner = partners[0], partners[-1]
-            is_new = name in written and partner_of((written[name] or Service()).spec.task) != partner
-            # A sidecar whose partner has been removed can still be changed.
-            if (is_new or partner in specs) and (problem := partner_problem(spec, specs)):
+            target, main = targets[0], targets[-1]
+            is_new = name in written and sidecar_target((written[name] or Service()).spec.task) != target
+            # A sidecar whose target has been removed can still be changed.
+            if (is_new or target in specs) and (problem := sidecar_target_problem(spec, specs)):
                 raise FailedPrecondition(what, f"service {name}: {problem}")
-            pods.setdefault(owner, []).append(spec)
-            if len(pods[owner]) >= defaults.POD_SERVICES:
+            pods.setdefault(main, []).append(spec)
+            if len(pods[main]) >= defaults.POD_SERVICES:
                 raise FailedPrecondition(what, f"service {name}: {TOO_LARGE}")
         yield from ([specs[name], *sidecars] for name, sidecars in pods.items() if name in specs)
 
@@ -68,35 +68,35 @@ def _specs_by_stack(
 
 
 def _admit_pod(pod: Sequence[ServiceSpec], written: Mapping[str, Service | None], what: str) -> list[str]:
-    owner, *sidecars = pod
+    main, *sidecars = pod
     members = {spec.annotations.name: spec for spec in pod}
-    starts_first = owner.update.order == UPDATE_ORDER_START_FIRST
+    starts_first = main.update.order == UPDATE_ORDER_START_FIRST
     warnings = []
     for name in sorted(members.keys() & written.keys()):
         spec, old = members[name], (written[name] or Service()).spec
-        if spec is owner:
-            _keep_aliases(owner, old, sidecars)
+        if spec is main:
+            _keep_aliases(main, old, sidecars)
             continue
         unchanged = old.mode.replicated.replicas if written[name] else defaults.REPLICAS
-        is_scaled = spec.mode != owner.mode and spec.mode.replicated.replicas != unchanged
-        if is_scaled and owner.annotations.name not in written:
+        is_scaled = spec.mode != main.mode and spec.mode.replicated.replicas != unchanged
+        if is_scaled and main.annotations.name not in written:
             raise FailedPrecondition(what, f"service {name}: {count_problem(spec)}")
-        spec.mode.CopyFrom(owner.mode)
+        spec.mode.CopyFrom(main.mode)
         if spec.update.order == UPDATE_ORDER_START_FIRST and not starts_first:
-            warnings.append(f"service {name} is replaced with its pod: set start-first on {owner.annotations.name}")
-    if starts_first or owner.HasField("canary"):
+            warnings.append(f"service {name} is replaced with its pod: set start-first on {main.annotations.name}")
+    if starts_first or main.HasField("canary"):
         for spec in filter(exclusive_volume, sidecars):
             why = f"two tasks of {spec.annotations.name} would write to volume {exclusive_volume(spec)} during updates"
-            advice = f"remove start-first and canary from {owner.annotations.name}, or set start-first on both"
+            advice = f"remove start-first and canary from {main.annotations.name}, or set start-first on both"
             raise FailedPrecondition(what, why, advice)
     return warnings
 
 
-def _keep_aliases(owner: ServiceSpec, old: ServiceSpec, sidecars: Iterable[ServiceSpec]) -> None:
-    """Keeps the names that lead to the owner's sidecars. Docker's clients know nothing of them."""
-    prefix = f"{owner.annotations.labels.get(NAMESPACE_LABEL)}_"
+def _keep_aliases(main: ServiceSpec, old: ServiceSpec, sidecars: Iterable[ServiceSpec]) -> None:
+    """Keeps the names that lead to the main service's sidecars. Docker's clients know nothing of them."""
+    prefix = f"{main.annotations.labels.get(NAMESPACE_LABEL)}_"
     names = {spec.annotations.name.removeprefix(prefix) for spec in sidecars}
     earlier = {item.target: item.aliases for item in old.task.networks}
-    for item in owner.task.networks:
+    for item in main.task.networks:
         lost = names.difference(item.aliases)
         item.aliases.extend(alias for alias in earlier.get(item.target, ()) if alias in lost)

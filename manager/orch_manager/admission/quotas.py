@@ -13,7 +13,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import has_quota
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global, mention, most_tasks
-from orch_model.services.pods import partners_of
+from orch_model.services.pods import target_chain
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Team
 from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
@@ -79,9 +79,9 @@ def requested_usage(reader: StoreReader, services: Collection[Service]) -> Usage
     for service in services:
         if service.pending_delete:
             continue
-        partners = partners_of(service.spec, specs)
-        owner = specs.get(partners[-1], service.spec) if partners else service.spec
-        tasks = most_tasks(owner)  # a sidecar grows with its pod
+        targets = target_chain(service.spec, specs)
+        main = specs.get(targets[-1], service.spec) if targets else service.spec
+        tasks = most_tasks(main)  # a sidecar grows with its pod
         if is_global(service):
             tasks = count_nodes(constraints_of(service.spec.task))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))

@@ -30,7 +30,7 @@ from orch_model.service_names import service_name_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES, most_tasks
-from orch_model.services.pods import partner_of, sidecar_problems
+from orch_model.services.pods import sidecar_problems, sidecar_target
 from orch_model.services.schedules import schedule_problems
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
@@ -370,8 +370,8 @@ def _dependencies(spec: StackSpec) -> Problems:
             f"service {name} depends on {other}, which is not in the stack" for other in needed if other not in names
         )
     for item in spec.services:
-        if partner := partner_of(item.task):
-            edges[item.annotations.name].append(partner)
+        if target := sidecar_target(item.task):
+            edges[item.annotations.name].append(target)
     try:
         graphlib.TopologicalSorter(edges).prepare()
     except graphlib.CycleError as error:

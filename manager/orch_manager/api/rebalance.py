@@ -74,8 +74,8 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
     for target in dict.fromkeys(targets):
         stack = next((each for each in reader.find(Stack, name=target) if is_visible(reader, each)), None)
         found += reader.find(Service, stack_id=stack.id) if stack else [resolve(reader, Service, target)]
-    owners = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sidecars follow them
-    return sorted({each.id: each for each in owners if not each.pending_delete}.values(), key=name_of)
+    main_services = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sidecars follow them
+    return sorted({each.id: each for each in main_services if not each.pending_delete}.values(), key=name_of)
 
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
@@ -160,14 +160,14 @@ def _planned(reader: StoreReader, task: Task, move: TaskMove) -> PlannedMove:
     return planned
 
 
-def _pod_obstacle(reader: StoreReader, owner: Service) -> str:
+def _pod_obstacle(reader: StoreReader, main: Service) -> str:
     """Returns why a service, or one that shares its network, must stay where it is."""
-    for member in pod_services(reader, owner):
+    for member in pod_services(reader, main):
         tasks = _live(reader, member)
         reasons = [service_obstacle(member), *(update_obstacle(member, task) for task in tasks)]
         reasons += ["its data is in an anonymous volume" for task in tasks if task.status.has_anonymous_volume]
         if reason := next(filter(None, reasons), ""):
-            return reason if member.id == owner.id else f"{name_of(member)} is in its pod, and {reason}"
+            return reason if member.id == main.id else f"{name_of(member)} is in its pod, and {reason}"
     return ""
 
 

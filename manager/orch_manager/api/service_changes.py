@@ -176,9 +176,9 @@ def write_scales(
             )
         scaled[found.id] = edited
     sidecars = [
-        with_replicas(sidecar, owner.spec.mode.replicated.replicas, now_ms)
-        for owner in scaled.values()
-        for sidecar in pod_services(transaction, owner)[1:]
+        with_replicas(sidecar, main.spec.mode.replicated.replicas, now_ms)
+        for main in scaled.values()
+        for sidecar in pod_services(transaction, main)[1:]
         if sidecar.id not in scaled
     ]
     check_quotas(transaction, [*scaled.values(), *sidecars], what)  # the orchestrator scales those

@@ -22,7 +22,7 @@ from orch_model.ids import ID_LENGTH
 from orch_model.services import restart
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone, slot_of
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.standalone_runs import carry_over
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
@@ -156,8 +156,8 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
         return "its service is gone"
     if not task_states.is_terminal(old):
         return "the replaced task has not finished"
-    if old.partner_task_id and not _may_be_partner(transaction, old, replacement.partner_task_id):
-        return "its partner is not in its pod"
+    if old.target_task_id and not _may_be_target(transaction, old, replacement.target_task_id):
+        return "the task whose network it shares is not in its pod"
     slot_problem = ""
     if not task_states.should_run(old):  # the leader has given up the task too
         slot_problem = _slot_problem(transaction, old)
@@ -167,11 +167,11 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
     return slot_problem or volume_problem or _resource_problem(transaction, old)
 
 
-def _may_be_partner(transaction: Transaction, old: Task, task_id: str) -> bool:
+def _may_be_target(transaction: Transaction, old: Task, task_id: str) -> bool:
     """Returns whether a sidecar's replacement may name this task. An unknown one may be later in the same report."""
-    if (partner := transaction.get(Task, task_id)) is None:
+    if (target := transaction.get(Task, task_id)) is None:
         return bool(task_id)
-    return (partner.node_id, partner.service_name, partner.slot) == (old.node_id, partner_of(old.spec), old.slot)
+    return (target.node_id, target.service_name, target.slot) == (old.node_id, sidecar_target(old.spec), old.slot)
 
 
 def _resource_problem(transaction: Transaction, old: Task) -> str:
@@ -322,7 +322,7 @@ def _adopted(old: Task, replacement: Replacement, now_ms: int) -> Task:
         task.ClearField(name)
     task.id = replacement.task_id
     task.replaces = old.id
-    task.partner_task_id = replacement.partner_task_id if old.partner_task_id else ""
+    task.target_task_id = replacement.target_task_id if old.target_task_id else ""
     task.desired_state = task_states.RUNNING if replacement.desired_state == task_states.RUNNING else task_states.READY
     latest_ms = now_ms + restart.backoff_ms(old.spec.restart, replacement.restart_count)
     task.not_before_unix_ms = max(0, min(replacement.not_before_unix_ms, latest_ms))

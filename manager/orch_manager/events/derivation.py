@@ -24,7 +24,7 @@ from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
-from orch_model.services.pods import partner_of, replacement_reason
+from orch_model.services.pods import replacement_reason, sidecar_target
 from orch_model.services.releases import request_failure
 from orch_model.status.request_problems import describe_failure
 from orch_model.status.route_problems import failure_summary
@@ -404,8 +404,8 @@ def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
     is_same_program = effects.is_same_program(old, new)
     if old_replicas != new_replicas:
         reason = f"from {old_replicas} to {new_replicas}"
-        if partner := partner_of(new.task):
-            reason += f", with its partner {partner}"
+        if target := sidecar_target(new.task):
+            reason += f", with its main service {target}"
         yield _Fact(CHANGE, "scaled", reason)
     if old.task.force_update != new.task.force_update and is_same_program:
         yield _Fact(CHANGE, "restarted")
@@ -462,7 +462,7 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
         elif after.state not in _PASSING_STATES:
             yield _Fact(DETAIL, action, after.error or after.message)
     elif old.desired_state != new.desired_state:
-        leaves_pod = new.partner_task_id and new.desired_state == task_states.SHUTDOWN
+        leaves_pod = new.target_task_id and new.desired_state == task_states.SHUTDOWN
         level = CHANGE if leaves_pod and after.state == task_states.RUNNING else DETAIL
         yield _Fact(level, f"desired {task_states.state_name(new.desired_state)}", after.message)
     elif before.health.state != after.health.state:

@@ -8,7 +8,7 @@ from orch_manager.releases.stack_versions import UNSUCCESSFUL
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, request_failure, version_has_run
 from orch_model.services.revisions import is_waiting
 from orch_model.services.rollout_status import last_exit
@@ -57,9 +57,9 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
     def blame(service: Service) -> tuple[bool, ...]:
         """Returns a sort key. The service with the highest one is the most likely cause."""
         has_failed = service.outcome in UNSUCCESSFUL or is_stopped(service)
-        # All members of a pod stop together, and the crash of a partner also ends its sidecars.
+        # All members of a pod stop together, and the crash of a main task also ends its sidecars.
         has_crashed = has_failed and last_crash(service) is not None
-        is_first = has_crashed and not partner_of(service.spec.task)
+        is_first = has_crashed and not sidecar_target(service.spec.task)
         is_unfinished = service.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS
         return has_failed, has_crashed, is_first, is_unfinished, not is_waiting(service)
 

@@ -14,7 +14,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import UNFINISHED, is_paused_by_failure
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import start_trial, start_trial_of_count
@@ -53,7 +53,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     replaces_tasks = effects.replaces_tasks(service.spec, spec)
     if replaces_tasks or not effects.is_same_program(service.spec, spec):
-        edited.rolls_with_pod = replaces_tasks and bool(partner_of(spec.task))
+        edited.rolls_with_pod = replaces_tasks and bool(sidecar_target(spec.task))
     returns_to_stable = has_fallback(service) and edited.revision == service.stable_revision
     if is_rollback or returns_to_stable:  # a rollback waits for no dependency
         edited.ClearField("wait")

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from orch_manager.state import task_states
 from orch_model.services.modes import JOB_MODES, desired_tasks
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import version_has_run
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
 from orch_model.services.rollout_status import may_be_one_shot, start_trial
@@ -25,7 +25,7 @@ NOT_RUN = "not run again; --run-jobs would run it"
 
 def may_complete(service: Service) -> bool:
     """Returns whether a service may be a one-shot task. A sidecar is not, since each new pod needs its work."""
-    return may_be_one_shot(service) and not service.spec.endpoint.routes and not partner_of(service.spec.task)
+    return may_be_one_shot(service) and not service.spec.endpoint.routes and not sidecar_target(service.spec.task)
 
 
 def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:

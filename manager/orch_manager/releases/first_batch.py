@@ -81,7 +81,7 @@ class FirstBatch:
         return self.end_ms()
 
     def _passed_at_ms(self, pod: Sequence[Task]) -> int:
-        # A sidecar that has crashed counts too. Otherwise its crash would let a healthy owner pass at once.
+        # A sidecar that has crashed counts too. Otherwise its crash would let a healthy main task pass at once.
         return max(monitored_until_ms(task, self._service, self._heartbeats) for task in pod)
 
 
@@ -109,7 +109,7 @@ def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> 
     is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
     if is_rollback or task.status.state == COMPLETE:
         return 0
-    if task.status.state != RUNNING:  # a sidecar that has crashed or is starting, beside an owner that runs
+    if task.status.state != RUNNING:  # a sidecar that has crashed or is starting, beside a main task that runs
         return task.status.timestamp_unix_ms + monitor_ms(effective_config(service))
     if task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0

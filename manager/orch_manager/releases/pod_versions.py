@@ -20,7 +20,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services import effects
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
-from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, partners_of, pod_version
+from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_version, sidecar_target, target_chain
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -50,8 +50,8 @@ def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collectio
     for pod in _pods(members):
         if len(pod) > 1 or sidecars(reader, pod[0].spec):  # a sidecar that leaves stays beside the old tasks
             number = _version_for(reader, pod)
-            owner = pod[0].spec
-            if owner.annotations.name not in unwritten or owner.task.pod_version != number:
+            main = pod[0].spec
+            if main.annotations.name not in unwritten or main.task.pod_version != number:
                 _adopt_update_settings(pod)
             for member in pod:
                 member.spec.task.pod_version = number
@@ -62,7 +62,7 @@ def join_pod(reader: StoreReader, new: Service) -> None:
     """Puts a service that is created on its own into the latest version of its pod, if it has one."""
     mates = [mate for mate in pod_services(reader, new) if mate.id != new.id]
     new.spec.task.pod_version = pod_version(mates[0]) if mates else 0
-    new.rolls_with_pod = bool(partner_of(new.spec.task))
+    new.rolls_with_pod = bool(sidecar_target(new.spec.task))
 
 
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
@@ -75,21 +75,24 @@ def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
 
 
 def _pods(members: dict[str, Member]) -> Iterator[list[Member]]:
-    """Groups members by pod, with the owner first."""
+    """Groups members by pod, with the main service first."""
     specs = {name: member.spec for name, member in members.items()}
-    pods = {name: [member] for name, member in members.items() if not partner_of(member.spec.task)}
+    pods = {name: [member] for name, member in members.items() if not sidecar_target(member.spec.task)}
     for member in members.values():
-        partners = partners_of(member.spec, specs)
-        if partners and partners[-1] in pods:
-            pods[partners[-1]].append(member)
+        targets = target_chain(member.spec, specs)
+        if targets and targets[-1] in pods:
+            pods[targets[-1]].append(member)
     yield from pods.values()
 
 
 def _adopt_update_settings(pod: Sequence[Member]) -> None:
-    """Gives the owner the settings that only a sidecar has. Only the owner lets pods overlap, or tolerates failures."""
-    owner = pod[0].spec
+    """Gives the main service the settings that only a sidecar has.
+
+    Only the main service can let pods overlap, or tolerate failures.
+    """
+    main = pod[0].spec
     for sidecar in sorted((member.spec for member in pod[1:]), key=lambda spec: spec.annotations.name):
-        for own, offered in ((owner.update, sidecar.update), (owner.rollback, sidecar.rollback)):
+        for own, offered in ((main.update, sidecar.update), (main.rollback, sidecar.rollback)):
             taken = {"order", "max_failure_ratio", *(field.name for field, _ in own.ListFields())}
             if offered.failure_action == FAILURE_ACTION_CONTINUE:
                 taken.add("failure_action")
@@ -122,7 +125,7 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
 def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool:
     """Returns whether the new constraints of a sidecar exclude a node that one of its pods has."""
     constraints = constraints_of(spec.task)
-    if not partner_of(spec.task) or is_global(service) or constraints == constraints_of(service.spec.task):
+    if not sidecar_target(spec.task) or is_global(service) or constraints == constraints_of(service.spec.task):
         return False
     live = filter(task_states.should_run, reader.find(Task, service_id=service.id))
     nodes = filter(None, (reader.get(Node, task.node_id) for task in live))
@@ -144,7 +147,7 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
     Raises:
         FailedPrecondition: one of them no longer has the revision that ran beside the restored one.
     """
-    if not is_pod_release(service) or not keeps_partner(service):
+    if not is_pod_release(service) or not keeps_sidecar_target(service):
         return []
     restored = []
     added = added_sidecars(reader, service)
@@ -152,7 +155,7 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
         is_left_out = is_leaving(mate) or mate in added
         if mate.id == service.id or is_left_out or not mate.HasField("previous"):
             continue
-        if keeps_partner(mate) and pod_version(mate.previous) != pod_version(service.previous):
+        if keeps_sidecar_target(mate) and pod_version(mate.previous) != pod_version(service.previous):
             stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)
             reason = f"{name_of(mate)}, which is in its pod, has changed since"
             advice = f"roll back its stack: orch stack rollback {stack}" if stack else "update it instead"

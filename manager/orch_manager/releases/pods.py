@@ -1,4 +1,4 @@
-"""A pod has one rollout, which is its owner's. `pod_versions` makes its new revision."""
+"""A pod has one rollout, which is its main service's. `pod_versions` makes its new revision."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, pod_version
+from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_version, sidecar_target
 from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
 from orch_model.services.rollout_status import start_trial
-from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
+from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wait
 
 
 def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the services that share a rollout with this one. The first has it, and the others show a copy."""
-    owner, *sidecars = pod_services(reader, service)
-    is_owner_gone = owner.pending_delete or partner_of(owner.spec.task)
-    if not sidecars or is_owner_gone:
+    main, *sidecars = pod_services(reader, service)
+    is_main_gone = main.pending_delete or sidecar_target(main.spec.task)
+    if not sidecars or is_main_gone:
         return [service]
-    members = [owner]
+    members = [main]
     for sidecar in sidecars:
-        is_left_out = is_leaving(sidecar) or sidecar.wait.reason == WAIT_REASON_PARTNER
-        follows_owner = sidecar.rolls_with_pod and pod_version(sidecar) == pod_version(owner)
-        if follows_owner and not is_left_out:
+        is_left_out = is_leaving(sidecar) or sidecar.wait.reason == WAIT_REASON_SIDECAR_TARGET
+        follows_main = sidecar.rolls_with_pod and pod_version(sidecar) == pod_version(main)
+        if follows_main and not is_left_out:
             members.append(sidecar)
     return members if any(member.id == service.id for member in members) else [service]
 
@@ -36,25 +36,25 @@ def steered_service(reader: StoreReader, service: Service) -> Service:
     return rollout_members(reader, service)[0]
 
 
-def revision_beside(partner: Task, sidecar: Service) -> AnyRevision | None:
-    """Returns the revision of a sidecar that belongs with a task of its partner, or None if it has none."""
+def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
+    """Returns the revision of a sidecar that belongs with a task of its target, or None if it has none."""
     revisions: tuple[AnyRevision, ...] = (sidecar, sidecar.previous)
     for revision in revisions:
         task = revision.spec.task
-        if partner_of(task) == partner.service_name and task.pod_version == partner.spec.pod_version:
+        if sidecar_target(task) == target.service_name and task.pod_version == target.spec.pod_version:
             return revision
     # The pods of a replaced revision serve until their successors do. A sidecar that came later was never in them.
-    was_in_pod = partner_of(sidecar.previous.spec.task) == partner.service_name
+    was_in_pod = sidecar_target(sidecar.previous.spec.task) == target.service_name
     if was_in_pod and has_fallback(sidecar) and not sidecar.is_retiring:
         return sidecar.previous
     return None
 
 
-def with_rollout_of(sidecar: Service, owner: Service, now_ms: int) -> Service:
+def with_rollout_of(sidecar: Service, main: Service, now_ms: int) -> Service:
     """Returns a copy of a sidecar that shows the rollout of its pod."""
     edited = copy_of(sidecar)
     old = sidecar.update_status
-    new = owner.update_status
+    new = main.update_status
     if old.state not in UNFINISHED and new.state not in UNFINISHED:
         return edited
     if new.state in UNFINISHED and old.started_at_unix_ms != new.started_at_unix_ms:
@@ -68,10 +68,10 @@ def with_rollout_of(sidecar: Service, owner: Service, now_ms: int) -> Service:
 def rollback_obstacle(members: Sequence[Service]) -> str:
     """Returns why the services of a rollout cannot be rolled back without a user, or an empty string."""
     for member in members:
-        partner = partner_of(member.previous.spec.task)
-        if partner and not keeps_partner(member) and has_fallback(member):
-            return f"a return to the pod of {partner} must be admitted, so roll back by hand"
-        if is_pod_release(members[0]) and is_pod_release(member) and keeps_partner(member):
+        target = sidecar_target(member.previous.spec.task)
+        if target and not keeps_sidecar_target(member) and has_fallback(member):
+            return f"a return to the pod of {target} must be admitted, so roll back by hand"
+        if is_pod_release(members[0]) and is_pod_release(member) and keeps_sidecar_target(member):
             was_in_stable_pod = pod_version(member.previous) == pod_version(members[0].previous)
             if was_in_stable_pod and not has_fallback(member):
                 return f"the previous version of {name_of(member)} never ran"
@@ -80,12 +80,14 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
 
 def added_sidecars(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the sidecars that have come with the new revision of a pod, and so have nothing to return to."""
-    owner, *sidecars = rollout_members(reader, service)
-    if not (has_fallback(owner) and is_pod_release(owner)):
+    main, *sidecars = rollout_members(reader, service)
+    if not (has_fallback(main) and is_pod_release(main)):
         return []
 
     def is_added(sidecar: Service) -> bool:
-        was_in_stable_pod = keeps_partner(sidecar) and pod_version(sidecar.previous) == pod_version(owner.previous)
+        was_in_stable_pod = keeps_sidecar_target(sidecar) and pod_version(sidecar.previous) == pod_version(
+            main.previous
+        )
         return not (was_in_stable_pod or sidecar.HasField("stable_revision"))
 
     return list(filter(is_added, sidecars))
@@ -100,16 +102,16 @@ def as_given_up(sidecar: Service) -> Service:
 
 def is_given_up(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is a sidecar that has never worked and whose pod has returned to an earlier version."""
-    if service.HasField("stable_revision") or not partner_of(service.spec.task):
+    if service.HasField("stable_revision") or not sidecar_target(service.spec.task):
         return False
     return pod_version(service) > pod_version(pod_services(reader, service)[0])
 
 
 def waiting_together(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the services whose wait ends with this one's. A new sidecar waits alone, and joins its pods later."""
-    owner, *sidecars = rollout_members(reader, service)
-    members = [owner, *(sidecar for sidecar in sidecars if is_waiting(sidecar) and sidecar.HasField("previous"))]
-    is_together = is_waiting(owner) and any(member.id == service.id for member in members)
+    main, *sidecars = rollout_members(reader, service)
+    members = [main, *(sidecar for sidecar in sidecars if is_waiting(sidecar) and sidecar.HasField("previous"))]
+    is_together = is_waiting(main) and any(member.id == service.id for member in members)
     return members if is_together else [service]
 
 

@@ -16,7 +16,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.canary import exclusive_volume, written_sources
 from orch_model.services.modes import desired_tasks, is_dormant, is_job, is_scheduled, is_standalone
-from orch_model.services.pods import keeps_partner, partner_of, pod_version
+from orch_model.services.pods import keeps_sidecar_target, pod_version, sidecar_target
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
@@ -41,11 +41,11 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     #: By exclusive use, who takes it over.
     successors: dict[str, str] = {}
     pod_versions: dict[str, int] = {}
-    #: By the name of a sidecar's former partner, why its pods would be incomplete.
+    #: By the name of a sidecar's former target, why its pods would be incomplete.
     deserted: dict[str, str] = {}
     for service in written:
         pod_versions[name_of(service)] = pod_version(service)
-        deserted.update(_deserted_partners(service, reader.get(Service, service.id) or Service()))
+        deserted.update(_deserted_targets(service, reader.get(Service, service.id) or Service()))
         # What two services have shared before, they can go on sharing.
         before = _present_uses(reader.get(Service, service.id))
         successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
@@ -60,9 +60,9 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         published = {port.published_port for port in service.spec.endpoint.ports}
         if published & {defaults.HTTP_PORT, defaults.HTTPS_PORT}:
             held.add(_ROUTE_PORTS)
-        partner = partner_of(service.spec.task)
-        if pod_versions.get(partner, pod_version(service)) != pod_version(service):
-            held.discard(_place_in_pod(partner))  # it stays in the old pods, and its successor joins the new ones
+        target = sidecar_target(service.spec.task)
+        if pod_versions.get(target, pod_version(service)) != pod_version(service):
+            held.discard(_place_in_pod(target))  # it stays in the old pods, and its successor joins the new ones
         if name_of(service) in deserted:
             reasons[service.id] = deserted[name_of(service)]
         if use := min(_clashes(held, successors, ordered), default=""):
@@ -72,13 +72,13 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     return reasons
 
 
-def _deserted_partners(sidecar: Service, stored: Service) -> Iterator[tuple[str, str]]:
-    """Yields the former partners beside which a sidecar cannot go on running, each with the reason."""
-    former = partner_of(sidecar.previous.spec.task)
-    oldest = partner_of(stored.previous.spec.task)
-    if has_fallback(sidecar) and not keeps_partner(sidecar) and exclusive_volume(sidecar.spec):
+def _deserted_targets(sidecar: Service, stored: Service) -> Iterator[tuple[str, str]]:
+    """Yields the former targets beside which a sidecar cannot go on running, each with the reason."""
+    former = sidecar_target(sidecar.previous.spec.task)
+    oldest = sidecar_target(stored.previous.spec.task)
+    if has_fallback(sidecar) and not keeps_sidecar_target(sidecar) and exclusive_volume(sidecar.spec):
         yield former, f"{name_of(sidecar)} leaves its pod with volume {exclusive_volume(sidecar.spec)}"
-    if oldest not in ("", former, partner_of(sidecar.spec.task)):  # a service keeps only two revisions
+    if oldest not in ("", former, sidecar_target(sidecar.spec.task)):  # a service keeps only two revisions
         yield oldest, f"{name_of(sidecar)} no longer has the version that ran in its pod"
 
 
@@ -105,8 +105,8 @@ def _clashes(held: Iterable[str], wanted: Container[str], ordered: Sequence[str]
                 yield above
 
 
-def _place_in_pod(partner: str) -> str:
-    return f"its place in the pod of {partner}"
+def _place_in_pod(target: str) -> str:
+    return f"its place in the pod of {target}"
 
 
 def _exclusive_uses(spec: ServiceSpec) -> set[str]:
@@ -120,8 +120,8 @@ def _exclusive_uses(spec: ServiceSpec) -> set[str]:
     uses.update(f"device {device.host_path}" for device in spec.task.container.devices)
     if spec.task.container.namespaces.network == "host":
         uses.add("its ports on the host's network")
-    if partner := partner_of(spec.task):
-        uses.add(_place_in_pod(partner))  # both would listen on the same ports
+    if target := sidecar_target(spec.task):
+        uses.add(_place_in_pod(target))  # both would listen on the same ports
     if spec.HasField("schedule"):
         uses.add("its scheduled runs")
     return uses

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from orch_manager.state import task_states
 from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
 from orch_model.services.modes import Slot, is_job
-from orch_model.services.pods import keeps_partner
+from orch_model.services.pods import keeps_sidecar_target
 from orch_model.services.releases import has_new_revision
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import (
@@ -77,7 +77,7 @@ def is_held(service: Service) -> bool:
 
 def shares_slots(service: Service) -> bool:
     """Returns whether both the stable revision and a new revision can get tasks."""
-    return has_new_revision(service) and not is_waiting(service) and keeps_partner(service)
+    return has_new_revision(service) and not is_waiting(service) and keeps_sidecar_target(service)
 
 
 def new_revision_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
@@ -138,7 +138,7 @@ def is_recent(task: Task, service: Service) -> bool:
 
 def _previous_serves(service: Service) -> bool:
     is_held_back = waits_for_data(service) or (is_waiting(service) and not is_stable(service))
-    return is_held_back and service.HasField("previous") and keeps_partner(service)
+    return is_held_back and service.HasField("previous") and keeps_sidecar_target(service)
 
 
 def _revision_while_waiting(slot: Slot, service: Service, tasks: Sequence[Task]) -> AnyRevision | None:

@@ -18,7 +18,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import protocol_name
 from orch_model.services import effects
 from orch_model.services.modes import is_scheduled
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import (
     ROLLBACK_STATES,
     UNFINISHED,
@@ -94,7 +94,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
         message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
     if lost := _drop_taken_ports(reader, service, edited.spec):
         message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
-    edited.rolls_with_pod &= bool(partner_of(edited.spec.task))
+    edited.rolls_with_pod &= bool(sidecar_target(edited.spec.task))
     note_last_route(edited, service, now_ms)
     start_trial(edited, now_ms)
     edited.has_completed = False

@@ -81,11 +81,11 @@ def record_rollout_status(
 def _pod_works(transaction: Transaction, service: Service) -> bool:
     """Returns whether the other members let a new revision succeed.
 
-    The owner judges for all, and its sidecars follow.
+    The main service judges for all, and its sidecars follow.
     """
-    owner, *sidecars = rollout_members(transaction, service)
-    if owner.id != service.id:
-        return owner.outcome in _GOOD
+    main, *sidecars = rollout_members(transaction, service)
+    if main.id != service.id:
+        return main.outcome in _GOOD
     for sidecar in sidecars:
         tasks = transaction.find(Task, service_id=sidecar.id)
         status = judge(_evidence(transaction, sidecar, tasks, transaction.now_unix_ms))
@@ -172,11 +172,12 @@ def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task])
 def _evidence(
     reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
 ) -> Evidence:
-    if service.rolls_with_pod:  # the owner's settings say how long to watch it, and how many failures to tolerate
-        owner = rollout_members(reader, service)[0]
+    # The main service's settings say how long to watch a sidecar, and how many failures to tolerate.
+    if service.rolls_with_pod:
+        main = rollout_members(reader, service)[0]
         service = copy_of(service)
-        service.spec.update.CopyFrom(owner.spec.update)
-        service.spec.rollback.CopyFrom(owner.spec.rollback)
+        service.spec.update.CopyFrom(main.spec.update)
+        service.spec.rollback.CopyFrom(main.spec.rollback)
     return Evidence(service, tasks, partial(_is_down, reader), now_ms, proven_slots)
 
 

@@ -20,7 +20,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_stopped
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.rollout_status import start_trial_of_count
@@ -87,8 +87,8 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
         elif unmet := _unmet_new_constraints(reader, service):
             edited.update_status.state = UPDATE_STATE_PAUSED
             edited.update_status.message = f"update paused: {unmet}"
-    # A sidecar follows its partner, and a rollout that has begun does not wait again.
-    may_wait = not partner_of(service.spec.task) and (is_stable(service) or is_waiting(service))
+    # A sidecar follows its main service, and a rollout that has begun does not wait again.
+    may_wait = not sidecar_target(service.spec.task) and (is_stable(service) or is_waiting(service))
     if may_wait and any(member.spec.depends_on for member in pod_services(reader, service)):
         edited.wait.reason = WAIT_REASON_START
         edited.wait.message = UNCHECKED
@@ -142,7 +142,7 @@ def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLo
         if other.trial.cause or is_stopped(other):
             return False
         has_worked = other.outcome in (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
-        follows_others = is_scheduled(other) or partner_of(other.spec.task)
+        follows_others = is_scheduled(other) or sidecar_target(other.spec.task)
         if not has_worked and not follows_others and not _is_on_its_way(reader, other, pruned, find):
             return False
     return True
@@ -153,7 +153,7 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
     seen = {dependent.id}  # the members of a pod can close a cycle
     while other.id not in seen:
         seen.add(other.id)
-        if is_stopped(other) or is_scheduled(other) or is_abandoned(other) or partner_of(other.spec.task):
+        if is_stopped(other) or is_scheduled(other) or is_abandoned(other) or sidecar_target(other.spec.task):
             return False
         if not is_waiting(other):
             return _is_working(reader, other) and only_needs_time(reader, other)

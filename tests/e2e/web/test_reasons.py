@@ -44,7 +44,7 @@ services:
 """
 REASONS = {
     "web": ("a rebalance moves it to node-2, because node-1 has 2 replicas", "from 2 to 3: each replica gets"),
-    "stats": ("it follows its partner shop_web", "from 2 to 3, with its partner shop_web"),
+    "stats": ("it follows its main service shop_web", "from 2 to 3, with its main service shop_web"),
     "worker": ("got devices on node-1: nvidia.com/gpu=1",),
     "backup": ("run 1 failed: exit code 3",),
 }

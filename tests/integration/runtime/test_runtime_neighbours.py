@@ -13,7 +13,7 @@ import pytest
 
 from orch_agent.containers.processes import user_names
 from orch_agent.errors import TaskFailure
-from orch_agent.task.setup.partner import join_partner
+from orch_agent.task.setup.sidecar import join_target
 from orch_proto.objects_pb2 import Task
 from orch_runtime.config import ContainerConfig, Mount
 from orch_runtime.errors import ContainerNotFound, SupervisorRefused, WrongState
@@ -101,14 +101,14 @@ def test_a_lease_on_passwd_is_not_awaited(client: RuntimeClient, sleeper: tuple[
         assert user_names(pid) == {}
 
 
-def test_a_partners_lease_is_not_awaited(sleeper: tuple[str, int], tmp_path: Path) -> None:
+def test_a_targets_lease_is_not_awaited(sleeper: tuple[str, int], tmp_path: Path) -> None:
     """The sidecar fails with the reason."""
     _, pid = sleeper
     (tmp_path / "hostname").write_text("app\n")
     resolver = Path(f"/proc/{pid}/root/etc/resolv.conf")
     resolver.touch()
     with leased(resolver), pytest.raises(TaskFailure, match="holds a lease"):
-        join_partner(Task(), [], tmp_path, pid)
+        join_target(Task(), [], tmp_path, pid)
 
 
 def test_starts_that_hang_do_not_stop_others(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:

@@ -297,8 +297,8 @@ def test_claiming_devices_takes_linear_time() -> None:
     assert lines.total() < 20 * len(offered)
 
 
-@pytest.mark.parametrize("partner", ["none", "another slot", "another service"])
-def test_a_replacement_has_its_own_partner(partner: str) -> None:
+@pytest.mark.parametrize("target", ["none", "another slot", "another service"])
+def test_a_replacement_has_its_own_target(target: str) -> None:
     """A forged one could stay for good, as an extra replica."""
 
     async def scenario() -> None:
@@ -307,7 +307,7 @@ def test_a_replacement_has_its_own_partner(partner: str) -> None:
         await cluster.settle(member("vpn"), member("app", "vpn"), member("bank"))
         old, new_id = cluster.live("app")[0], "n" * ID_LENGTH
         ids = {"none": "", "another slot": cluster.live("vpn")[1].id, "another service": cluster.live("bank")[0].id}
-        forged = Replacement(task_id=new_id, replaces=old.id, partner_task_id=ids[partner])
+        forged = Replacement(task_id=new_id, replaces=old.id, target_task_id=ids[target])
         update = TaskStatusUpdate(task_id=old.id, status={"state": task_states.FAILED})
         take = partial(task_statuses.apply_report, node_id="node0", replacements=[forged], updates=[update])
         assert (await cluster.store.update(take, reason="statuses")).refused == [new_id]

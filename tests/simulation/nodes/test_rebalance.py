@@ -170,15 +170,15 @@ def test_tasks_stay_with_their_data_and_others_make_up_for_it() -> None:
     ],
 )
 def test_a_pod_moves_as_a_whole(fields: str, expected: dict[str, int]) -> None:
-    """A sidecar follows its partner, only to nodes that suit both, and not away from its data."""
+    """A sidecar follows its target, only to nodes that suit both, and not away from its data."""
 
     async def scenario() -> None:
-        owner, sidecar = service("vpn", 3), text_format.Merge(fields, service("web", 3))
+        main, sidecar = service("vpn", 3), text_format.Merge(fields, service("web", 3))
         sidecar.task.ClearField("networks")
         sidecar.task.container.namespaces.network = "service:shop_vpn"
-        for spec in (owner, sidecar):
+        for spec in (main, sidecar):
             spec.annotations.labels[NAMESPACE_LABEL] = "shop"
-        async with crowded(stack(owner, sidecar)) as cluster:
+        async with crowded(stack(main, sidecar)) as cluster:
             history = History(cluster)
             plan = await ask(cluster, "shop_web")
             assert [each.reason.startswith("shop_web is in its pod") for each in plan.staying] == [True] * (
@@ -197,9 +197,9 @@ def test_a_sidecar_without_a_task_holds_its_pod(fields: str) -> None:
     """The plan has no move that the scheduler would refuse on behalf of a sidecar that starts later."""
 
     async def scenario() -> None:
-        owner, sidecar = member("vpn", replicas=3), text_format.Merge(fields, member("web", "vpn", replicas=3))
+        main, sidecar = member("vpn", replicas=3), text_format.Merge(fields, member("web", "vpn", replicas=3))
         sidecar.task.restart.max_attempts = 1
-        async with crowded(stack(owner, sidecar)) as cluster:
+        async with crowded(stack(main, sidecar)) as cluster:
             for _ in range(2):
                 cluster.agents[0].end_programs(task_states.FAILED, service_name="shop_web")
                 await asyncio.sleep(10)

@@ -55,7 +55,7 @@ async def test_a_rollback_undoes_only_the_last_release(world: Pods) -> None:
 
 @simulated
 async def test_a_late_crash_of_the_sidecar_rolls_back_the_pod(world: Pods) -> None:
-    """It costs no pod, although the owner is healthy."""
+    """It costs no pod, although the main service is healthy."""
     await world.release(web=web(1, action="rollback"), side=side(1))
     before = set(world.processes)
     assert await world.release(web=web(2, action="rollback"), side=side(2, "crashes late")) == "failed"

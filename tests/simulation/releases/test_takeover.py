@@ -47,7 +47,7 @@ async def test_added_replicas_do_not_vouch_for_a_new_revision(world: Pods) -> No
 
 @simulated
 async def test_the_old_pod_stays_until_the_new_sidecar_has_lasted(world: Pods) -> None:
-    """The health of the owner is not enough."""
+    """The health of the main service is not enough."""
     await world.release(web=web(1, replicas=1), side=side(1))
     assert await world.release(web=web(2, replicas=1), side=side(2, "crashes late")) == "failed"
     assert world.pods == ["11"]
@@ -99,7 +99,7 @@ def test_a_node_returns_to_the_revision_that_it_had(absence: Operation) -> None:
 
 @simulated
 async def test_a_sidecar_that_is_not_restarted_has_not_lasted(world: Pods) -> None:
-    """The new pod has nothing left but its healthy owner."""
+    """The new pod has nothing left but its healthy main task."""
     await world.release(web=web(1, replicas=1), side=side(1))
     assert await world.release(web=web(2, replicas=1), side=side(2, "crashes late") | {"restart": "no"}) == "failed"
     assert world.pods == ["11"]

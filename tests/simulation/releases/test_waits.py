@@ -239,7 +239,7 @@ def test_a_broken_member_of_a_pod_ends_the_wait(broken: str, other: str, *, is_u
 
 
 def test_a_wait_for_a_service_includes_its_pod() -> None:
-    """Scaling an owner whose sidecar cannot start fails with the sidecar's reason. Other services are left out."""
+    """Scaling a service whose sidecar cannot start fails with the sidecar's reason. Other services are left out."""
 
     async def scenario() -> None:
         app = member("app", "vpn", replicas=1)

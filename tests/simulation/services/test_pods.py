@@ -47,7 +47,7 @@ async def test_a_node_must_suit_all_members(cluster: PodCluster) -> None:
 
 @simulated
 async def test_a_pod_moves_for_a_new_sidecar_and_stays_with_its_data(cluster: PodCluster) -> None:
-    """A sidecar that does not fit beside its partner moves the pod, and its volume then holds the pod there."""
+    """A sidecar that does not fit beside its target moves the pod, and its volume then holds the pod there."""
     vpn, app = member("vpn", replicas=1), member("app", "vpn", replicas=1)
     await cluster.settle(vpn)
     app.task.placement.constraints.append("node.hostname==node2")
@@ -170,8 +170,8 @@ async def test_a_sidecar_finishes_an_update_of_its_own(cluster: PodCluster) -> N
 
 
 @simulated
-async def test_a_sidecar_sleeps_with_its_partner(cluster: PodCluster) -> None:
-    """An idle partner leaves no sidecar running, and none counts as missing."""
+async def test_a_sidecar_sleeps_with_its_target(cluster: PodCluster) -> None:
+    """An idle target leaves no sidecar running, and none counts as missing."""
     await cluster.settle(member("vpn"), member("app", "vpn"))
     for since_ms, count in ((1, 0), (0, 2)):
 
@@ -188,7 +188,7 @@ async def test_a_sidecar_sleeps_with_its_partner(cluster: PodCluster) -> None:
 
 @simulated
 async def test_members_come_and_go(cluster: PodCluster) -> None:
-    """A service can join and leave a global pod. Without its partner, a sidecar stops and says why."""
+    """A service can join and leave a global pod. Without its target, a sidecar stops and says why."""
     vpn, app, alone = member("vpn"), member("app", "vpn"), member("app")
     for spec in (vpn, app, alone):
         getattr(spec.mode, "global").SetInParent()
@@ -207,7 +207,7 @@ async def test_members_come_and_go(cluster: PodCluster) -> None:
 def random_stack(rng: random.Random, is_global: bool) -> StackSpec:  # noqa: FBT001
     replicas = rng.randint(1, 3)
     chosen = [("vpn", ""), ("app", "vpn"), *rng.choice([[], [("log", "app")], [("log", "vpn")], [("log", "")]])]
-    specs = [member(name, partner, replicas=replicas, memory_mib=rng.choice([0, 60])) for name, partner in chosen]
+    specs = [member(name, target, replicas=replicas, memory_mib=rng.choice([0, 60])) for name, target in chosen]
     for spec in specs:
         spec.task.container.env.append(f"V={rng.randint(1, 2)}")
         spec.update.order = spec.rollback.order = types.UPDATE_ORDER_START_FIRST
@@ -219,7 +219,7 @@ def random_stack(rng: random.Random, is_global: bool) -> StackSpec:  # noqa: FBT
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 14))])
 def test_pods_converge_under_faults(seed: int) -> None:
-    """Deploys, scaling, crashes, drains, lost nodes and leader kills leave each partner with exactly its sidecars."""
+    """Deploys, scaling, crashes, drains, lost nodes and leader kills leave each target with exactly its sidecars."""
 
     async def scenario(cluster: PodCluster) -> None:
         rng, is_global = cluster.rng, seed % 4 == 3
@@ -252,8 +252,8 @@ def test_pods_converge_under_faults(seed: int) -> None:
 
 
 @simulated
-async def test_a_sidecar_that_loses_its_partner_leaves_the_wait_of_its_pod(cluster: PodCluster) -> None:
-    """Otherwise the two waits would overwrite each other until the partner has stopped."""
+async def test_a_sidecar_that_loses_its_target_leaves_the_wait_of_its_pod(cluster: PodCluster) -> None:
+    """Otherwise the two waits would overwrite each other until the target has stopped."""
     vpn, proxy, app, db = member("vpn"), member("proxy", "vpn"), member("app", "proxy"), member("db")
     await cluster.settle(vpn, proxy, app)
     cluster.behaviour.stop_s = 2

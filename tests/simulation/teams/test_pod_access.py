@@ -19,8 +19,8 @@ from support.simulation.pod_harness import PodCluster, member, simulate, simulat
 from support.simulation.team_harness import DEPLOYER, SERVICE
 
 
-def privileged(name: str, partner: str = "") -> ServiceSpec:
-    spec = member(name, partner)
+def privileged(name: str, target: str = "") -> ServiceSpec:
+    spec = member(name, target)
     spec.task.container.privileges.privileged = True
     return spec
 
@@ -50,16 +50,16 @@ async def test_an_automatic_rollback_joins_no_pod(cluster: PodCluster) -> None:
     for agent in cluster.agents:
         agent.end_programs(types.TASK_STATE_FAILED, service_name="shop_app")
     await asyncio.sleep(10)
-    assert not any(task.partner_task_id for task in cluster.live("app"))
+    assert not any(task.target_task_id for task in cluster.live("app"))
     assert cluster.store.find(Service, name="shop_app")[0].update_status.state == types.UPDATE_STATE_PAUSED
 
 
-def without_stack(name: str, partner: str = "") -> ServiceSpec:
+def without_stack(name: str, target: str = "") -> ServiceSpec:
     spec = member("any", replicas=1)
     spec.annotations.CopyFrom(types.Annotations(name=name))
     spec.task.ClearField("networks")
-    if partner:
-        spec.task.container.namespaces.network = f"service:{partner}"
+    if target:
+        spec.task.container.namespaces.network = f"service:{target}"
     return spec
 
 
@@ -67,8 +67,8 @@ def without_stack(name: str, partner: str = "") -> ServiceSpec:
 async def test_a_pod_has_one_owner(cluster: PodCluster) -> None:
     """Neither side can join the other, even outside stacks, and a new team cannot split a pod."""
     await cluster.set_team()
-    for name, partner in (("vpn", ""), ("blog-app", "vpn"), ("shop-vpn", "")):
-        await cluster.create(LOCAL, service=without_stack(name, partner))
+    for name, target in (("vpn", ""), ("blog-app", "vpn"), ("shop-vpn", "")):
+        await cluster.create(LOCAL, service=without_stack(name, target))
     for caller in (DEPLOYER, LOCAL):
         with pytest.raises(PermissionDenied, match="uses service vpn"):
             await cluster.create(caller, service=without_stack("shop-spy", "vpn"))
@@ -79,10 +79,10 @@ async def test_a_pod_has_one_owner(cluster: PodCluster) -> None:
 
 
 @simulated
-async def test_a_team_cannot_replace_the_missing_partner_of_others(cluster: PodCluster) -> None:
+async def test_a_team_cannot_replace_the_missing_target_of_others(cluster: PodCluster) -> None:
     """An administrator's sidecar would join whichever service has that name."""
-    for name, partner in (("shop-vpn", ""), ("app", "shop-vpn")):
-        await cluster.create(LOCAL, service=without_stack(name, partner))
+    for name, target in (("shop-vpn", ""), ("app", "shop-vpn")):
+        await cluster.create(LOCAL, service=without_stack(name, target))
     await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop-vpn"))
     await asyncio.sleep(5)
     await cluster.set_team()
@@ -106,7 +106,7 @@ async def test_no_member_exceeds_the_allowance(cluster: PodCluster) -> None:
 
 @pytest.mark.parametrize("what", ["the sysctl", "privileged"])
 def test_a_team_gets_no_task_beyond_its_allowance_to_join(what: str) -> None:
-    """Not even after the partner's spec has been replaced with a harmless one, while its tasks run on."""
+    """Not even after the target's spec has been replaced with a harmless one, while its tasks run on."""
 
     async def scenario(cluster: PodCluster) -> None:
         vpn = member("vpn")

@@ -348,13 +348,13 @@ def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
     simulated(scenario)()
 
 
-@pytest.mark.parametrize("partner", ["vpn", "proxy"])
-def test_a_pod_follows_the_volume_of_its_sidecar(partner: str) -> None:
+@pytest.mark.parametrize("target", ["vpn", "proxy"])
+def test_a_pod_follows_the_volume_of_its_sidecar(target: str) -> None:
     """The move does not stop the other members, which have no volume. It returns when the volume's user runs again."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         sidecars = [service("proxy", 1), database()]
-        for sidecar, name in zip(sidecars, ("vpn", partner), strict=True):
+        for sidecar, name in zip(sidecars, ("vpn", target), strict=True):
             sidecar.task.container.namespaces.network = f"service:shop_{name}"
             sidecar.task.ClearField("networks")
         await deploy(cluster, service("vpn", 1), *sidecars)

@@ -285,10 +285,10 @@ async def test_a_task_that_could_lift_its_fence_is_refused(harness: LeaseHarness
 
 @simulated
 async def test_a_pod_has_one_fence(harness: LeaseHarness) -> None:
-    """It is in the namespace of the first partner, even for the sidecar of a sidecar."""
-    for name, partner in (("second", "first"), ("third", "second")):
+    """It is in the namespace of the main task, even for the sidecar of a sidecar."""
+    for name, target in (("second", "first"), ("third", "second")):
         harness.users.append(new_user(name))
-        harness.users[-1].task.partner_task_id = partner
+        harness.users[-1].task.target_task_id = target
         await harness.node.fence_before_start(harness.users[-1])
     assert list(harness.fences) == ["first"]
 

@@ -125,7 +125,7 @@ class SimulatedAgent:
                 continue
             current = [self._current_task(local) for local in self._local.values()]
             for task in offline_restarts.replacements(
-                current, self._acknowledged, now_ms=int(loop.time() * 1000), new_id=self._ids.new, partners=current
+                current, self._acknowledged, now_ms=int(loop.time() * 1000), new_id=self._ids.new, targets=current
             ):
                 self._replacements[task.id] = offline_restarts.to_replacement(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
@@ -320,7 +320,7 @@ class SimulatedAgent:
                 self.starts += 1
                 pod.started()
             if following == task_states.RUNNING:
-                if pod.up(1, pod.release_partner):
+                if pod.up(1, pod.release_target):
                     continue
                 local.started_ms = int(loop.time() * 1000)
             self._set_status(local, following)

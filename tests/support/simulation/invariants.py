@@ -13,7 +13,7 @@ from orch_model.devices import hardware_of
 from orch_model.ingress.entrances import served_ports
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.rebalance_moves import LEAVING, is_moving
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
@@ -79,13 +79,13 @@ class Invariants:
     def _slots(self, reader: StoreReader) -> None:
         moving = {(task.service_id, slot_of(task)) for task in reader.all(Task) if is_moving(task)}
         tasks = filter(task_states.should_run, reader.all(Task))
-        live = Counter((task.service_id, slot_of(task), task.partner_task_id) for task in tasks)
-        for (service_id, slot, partner_id), count in live.items():
+        live = Counter((task.service_id, slot_of(task), task.target_task_id) for task in tasks)
+        for (service_id, slot, target_id), count in live.items():
             service = reader.get(Service, service_id)
             orders = (service.spec.update.order, service.spec.rollback.order) if service else ()
             start_first = UpdateOrder.UPDATE_ORDER_START_FIRST in orders or (service_id, slot) in moving
             has_canary = service and (service.spec.HasField("canary") or service.previous.spec.HasField("canary"))
-            if count > (2 if start_first and not partner_id else 1) * (2 if has_canary else 1):
+            if count > (2 if start_first and not target_id else 1) * (2 if has_canary else 1):
                 self.broken.append(f"service {service_id}: {count} live tasks in slot {slot}")
 
     def _addresses(self, reader: StoreReader) -> None:
@@ -135,11 +135,11 @@ class Invariants:
 
     def _pods(self, reader: StoreReader) -> None:
         for task in reader.all(Task):
-            partner = reader.get(Task, task.partner_task_id) if is_on_node(task) else None
-            if partner and (partner.node_id, partner.slot) != (task.node_id, task.slot):
-                self.broken.append(f"task {task.id} is not beside its partner {partner.id}")
-            if bool(partner_of(task.spec)) != bool(task.partner_task_id):
-                self.broken.append(f"task {task.id}: its partner {task.partner_task_id!r} does not match its spec")
+            target = reader.get(Task, task.target_task_id) if is_on_node(task) else None
+            if target and (target.node_id, target.slot) != (task.node_id, task.slot):
+                self.broken.append(f"task {task.id} is not beside its target {target.id}")
+            if bool(sidecar_target(task.spec)) != bool(task.target_task_id):
+                self.broken.append(f"task {task.id}: its target {task.target_task_id!r} does not match its spec")
 
     def _resources(self, reader: StoreReader) -> None:
         used: Counter[str] = Counter()

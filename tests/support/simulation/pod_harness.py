@@ -9,7 +9,7 @@ from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.callers import LOCAL
@@ -18,13 +18,13 @@ from support.simulation.team_harness import TeamCluster
 from support.simulation.virtual_time import run
 
 
-def member(name: str, partner: str = "", *, replicas: int = 2, memory_mib: int = 0) -> ServiceSpec:
+def member(name: str, target: str = "", *, replicas: int = 2, memory_mib: int = 0) -> ServiceSpec:
     spec = service(name, replicas, memory_mib=memory_mib)
     spec.annotations.labels[NAMESPACE_LABEL] = "shop"
     spec.update.parallelism, spec.rollback.monitor_ms = 1, 100
-    if partner:
+    if target:
         del spec.task.networks[:]
-        spec.task.container.namespaces.network = f"service:shop_{partner}"
+        spec.task.container.namespaces.network = f"service:shop_{target}"
     return spec
 
 
@@ -38,14 +38,14 @@ class PodCluster(TeamCluster):
 
     def whole_pods(self) -> int:
         running = {task_id for agent in self.agents for task_id in agent.running()}
-        return sum({task.id, task.partner_task_id} <= running for task in self.live("app"))
+        return sum({task.id, task.target_task_id} <= running for task in self.live("app"))
 
     def divergence_reason(self) -> str:
         for each in self.store.all(Service):
-            if partner := partner_of(each.spec.task).removeprefix("shop_"):
+            if target := sidecar_target(each.spec.task).removeprefix("shop_"):
                 name = each.spec.annotations.name.removeprefix("shop_")
-                if {task.partner_task_id for task in self.live(name)} != self.ids(partner):
-                    return f"{name} does not follow {partner}"
+                if {task.target_task_id for task in self.live(name)} != self.ids(target):
+                    return f"{name} does not follow {target}"
         return super().divergence_reason()
 
     async def settle(self, *specs: ServiceSpec) -> int:

@@ -93,8 +93,8 @@ def test_what_is_not_translated_is_listed() -> None:
     assert translate(loaded).notes == ("left out: kept_secrets", "services.web: left out: domainname, ports.published")
 
 
-def test_a_partner_starts_before_its_sidecars() -> None:
-    """The chain of partners becomes init containers, in order. The pod keeps its host port and its autoscaler."""
+def test_a_target_starts_before_its_sidecars() -> None:
+    """The sidecars' targets become init containers, in order. The pod keeps its host port and its autoscaler."""
     text = """services:
       app: {image: app, network_mode: 'service:proxy'}
       proxy: {image: proxy, network_mode: 'service:vpn'}

@@ -6,7 +6,7 @@ import pytest
 
 from orch_compose.export import export_stack
 from orch_manager.admission import validation
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from support.compose.loading import indent, load, problems
 
 
@@ -18,11 +18,11 @@ def pod(app: str = "", vpn: str = "") -> str:
 
 
 @pytest.mark.parametrize("deploy", ["{replicas: 3}", "{mode: global}"])
-def test_a_sidecar_takes_the_mode_and_the_network_of_its_partner(deploy: str) -> None:
-    """It has no network of its own, its name leads to the partner, and the exported file means the same."""
+def test_a_sidecar_takes_the_mode_and_the_network_of_its_target(deploy: str) -> None:
+    """It has no network of its own, its name leads to the target, and the exported file means the same."""
     loaded = load(pod("depends_on: [vpn]", f"deploy: {deploy}"))
     app, vpn = loaded.spec.services
-    assert (partner_of(app.task), app.mode, loaded.warnings) == ("shop_vpn", vpn.mode, ())
+    assert (sidecar_target(app.task), app.mode, loaded.warnings) == ("shop_vpn", vpn.mode, ())
     assert not app.task.networks
     assert not app.depends_on
     assert list(vpn.task.networks[0].aliases) == ["vpn", "app"]
@@ -60,7 +60,7 @@ def test_a_contradiction_is_refused(app: str, vpn: str, expected: str) -> None:
     assert expected in "\n".join(problems(pod(app, vpn)))
 
 
-def test_a_partner_cannot_wait_for_its_sidecar() -> None:
+def test_a_target_cannot_wait_for_its_sidecar() -> None:
     """Neither would ever start."""
     assert "dependency cycle" in "".join(validation.stack(load(pod(vpn="depends_on: [app]")).spec))
 

@@ -70,7 +70,7 @@ def container_config(
         hostname=task_hostname(task, node),
         domainname=spec.domainname,
         host_network=host_network,
-        sysctls=_sysctls(spec, shares_network=host_network or bool(task.partner_task_id)),
+        sysctls=_sysctls(spec, shares_network=host_network or bool(task.target_task_id)),
         readonly_rootfs=spec.read_only_root,
         capabilities=granted,
         no_new_privileges=not spec.privileges.allow_new_privileges,

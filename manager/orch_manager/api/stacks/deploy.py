@@ -49,7 +49,7 @@ from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_paused_by_failure, is_same_release, version_has_run
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
@@ -312,7 +312,7 @@ class DeploymentPlanner:
 
     def _keeps_count(self, restored: ServiceSpec, current: Service) -> bool:
         """Returns whether a rollback leaves a replica count alone, because it was set apart from any release."""
-        is_derived = restored.HasField("autoscale") or partner_of(restored.task)
+        is_derived = restored.HasField("autoscale") or sidecar_target(restored.task)
         if is_derived or not current.scaled:
             return False
         return current.spec.mode != restored.mode and self._changes_release
@@ -376,7 +376,7 @@ class DeploymentPlanner:
             spec=spec,
             spec_version=1,
             revision=1,
-            rolls_with_pod=bool(partner_of(spec.task)),
+            rolls_with_pod=bool(sidecar_target(spec.task)),
             stack_id=self._result.stack_id,
             team=self._team,
             stopped_since_unix_ms=self._inherited_stop_ms,

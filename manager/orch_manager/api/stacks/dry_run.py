@@ -53,12 +53,12 @@ def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now
 
 def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
     """Gives a sidecar the rollout and the canaries of its pod, so that the plan replaces as many of its tasks."""
-    owner = steered_service(reader, service)
-    if owner.id == service.id:
+    main = steered_service(reader, service)
+    if main.id == service.id:
         return service
     view = copy_of(service)
     for path in ("update_status", "spec.update", "spec.rollback", "spec.canary"):
-        effects.copy_field(owner, view, path)
+        effects.copy_field(main, view, path)
     return view
 
 

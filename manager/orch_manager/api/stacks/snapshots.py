@@ -11,7 +11,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import is_obsolete
 from orch_model.services.modes import is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackVersion, Volume
 from orch_proto.specs_pb2 import StackSpec
@@ -67,9 +67,9 @@ def declaration(reader: StoreReader, item: Part) -> Any:
     spec = copy_spec(item.spec)
     spec.task.force_update = 0  # a restart is not a new version
     spec.task.pod_version = 0
-    owner = pod_services(reader, item)[0].spec if partner_of(spec.task) else spec
-    if owner.HasField("autoscale") and spec.mode.replicated.replicas:
-        spec.mode.replicated.replicas = owner.autoscale.min_replicas  # nor is autoscaling
+    main = pod_services(reader, item)[0].spec if sidecar_target(spec.task) else spec
+    if main.HasField("autoscale") and spec.mode.replicated.replicas:
+        spec.mode.replicated.replicas = main.autoscale.min_replicas  # nor is autoscaling
     for attachment in spec.task.networks:
         if network := reader.get(Network, attachment.target):
             attachment.target = name_of(network)

@@ -151,7 +151,7 @@ class Holds:
         if not is_stable_task and not waits_for_data(service):
             version.spec.task.placement.CopyFrom(service.spec.task.placement)
         new = task_states.new_task(version, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
-        new.partner_task_id = new_ids.get(task.partner_task_id, task.partner_task_id)
+        new.target_task_id = new_ids.get(task.target_task_id, task.target_task_id)
         if is_standalone(new):
             task_states.pin_to_files(new, [task])
             carry_over(task, new, is_restart=False)

@@ -312,7 +312,7 @@ def _stopped_services(reader: StoreReader, volumes: Sequence[str], node_ids: Seq
     """Returns the services that use volumes on some nodes, and those whose tasks follow them in a pod."""
     users = {task.id for task in planning.users(reader, volumes, *node_ids)}
     live = (task for node_id in node_ids for task in reader.find(Task, node_id=node_id) if should_run(task))
-    return sorted({task.service_name for task in live if task.id in users or task.partner_task_id in users})
+    return sorted({task.service_name for task in live if task.id in users or task.target_task_id in users})
 
 
 def _are_saved_together(one: SavedBackup, other: SavedBackup) -> bool:

@@ -82,9 +82,9 @@ def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
 
 
 def most_slots(reader: StoreReader, service: Service) -> int:
-    """Returns the highest slot that a service can use without a change to its spec or that of its pod's owner."""
-    owner = pod_services(reader, service)[0]
-    return owner.spec.mode.replicated_job.total_completions or most_tasks(owner.spec)
+    """Returns the highest slot that a service can use without a change to its spec or its main service's."""
+    main = pod_services(reader, service)[0]
+    return main.spec.mode.replicated_job.total_completions or most_tasks(main.spec)
 
 
 def _most_per_node(service: Service) -> int:
@@ -222,11 +222,11 @@ class Survey:
     def _broken_rule(self, rules: tuple[Requirements, ...], node_id: str) -> str:
         return next(filter(None, (broken_rule(each, self._nodes.infos[node_id]) for each in rules)), "")
 
-    def _spreads(self, owner: Service, rules: tuple[Requirements, ...]) -> bool:
+    def _spreads(self, main: Service, rules: tuple[Requirements, ...]) -> bool:
         """Returns whether replicas may end up on several nodes. Those that come or fit later may use new ones."""
-        if is_job(owner):
+        if is_job(main):
             return False
-        may_start_later = owner.spec.HasField("autoscale") or _most_per_node(owner) > 0
+        may_start_later = main.spec.HasField("autoscale") or _most_per_node(main) > 0
         may_use_new_nodes = may_start_later and not any(each.constraints for each in rules)
         suitable = (key for key in self._nodes.infos if not self._broken_rule(rules, key))
         return may_use_new_nodes or len(list(islice(suitable, 2))) > 1

@@ -27,7 +27,7 @@ class Create:
     is_stable: bool = False
     #: The move that the task completes, which decides its node.
     move: TaskMove | None = None
-    partner_task_id: str = ""
+    target_task_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ class ServiceContext:
     resting_done: int = 0
     #: How many of them have an unfinished task of a job.
     resting_active: int = 0
-    #: During the rollout of a pod's owner, the sidecars' tasks of the new version, by slot.
+    #: During the rollout of a pod's main service, the sidecars' tasks of the new version, by slot.
     sidecar_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
     #: How many empty slots to fill at most. The next round fills more.
     most_created: int = sys.maxsize

@@ -100,7 +100,7 @@ class DependencyWaits:
             members[0] = edited
         if dependencies.is_abandoned(members[0]):
             return
-        found = sidecars.missing_partner(transaction, members[0])
+        found = sidecars.missing_target(transaction, members[0])
         if found is None and not waits_for_data(members[0]):  # that wait comes after the dependencies
             found = pod_obstacle(transaction, members, find)
         if found is None:

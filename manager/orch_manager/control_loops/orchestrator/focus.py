@@ -33,7 +33,7 @@ from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import JobSlot, SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone, is_stopped
-from orch_model.services.pods import is_pod_release, partner_of
+from orch_model.services.pods import is_pod_release, sidecar_target
 from orch_model.services.rebalance_moves import is_moving
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
 from orch_model.services.restart import EXIT_STATES
@@ -83,7 +83,7 @@ def can_focus(service: Service) -> bool:
         return False
     if is_pod_release(service) and service.update_status.state in ROLLING:
         return False  # a sidecar can fail a slot whose own task is at rest
-    return not (is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
+    return not (is_standalone(service) or is_scheduled(service) or sidecar_target(service.spec.task))
 
 
 def keeps_focus(old: Service, new: Service) -> bool:

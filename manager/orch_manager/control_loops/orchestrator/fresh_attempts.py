@@ -28,7 +28,7 @@ def decide(context: ServiceContext) -> Decisions:
         if not is_periodic(task, by_slot[slot]):
             reason = "a change to the service has ended the restart delay"
             decisions.stop(task, reason)
-            decisions.actions.append(Create(slot, reason, task_states.READY, partner_task_id=task.partner_task_id))
+            decisions.actions.append(Create(slot, reason, task_states.READY, target_task_id=task.target_task_id))
     return decisions
 
 

@@ -1,13 +1,13 @@
-"""Decides about the tasks of a service that shares its partner's network. See docs/decisions/0089-pods.md.
+"""Decides about the tasks of a sidecar, which shares the network of its target. See docs/decisions/0089-pods.md.
 
-A sidecar lives in the network namespace of one task of its partner. So it can neither choose its
-node nor outlive that task, and it follows the partner instead of the rules in `slots`.
+A sidecar lives in the network namespace of one task of its target. So it can neither choose its
+node nor outlive that task, and it follows the target instead of the rules in `slots`.
 
-- Each live task of the partner has one task of the sidecar. That decides the sidecar's slots, drains and node failures.
-- A sidecar that fails is replaced on its own, beside the same partner, as its restart policy says.
-- It gets the revision that belongs with its partner's task. The owner's rollout replaces the pods.
+- Each live task of the target has one task of the sidecar. That decides the sidecar's slots, drains and node failures.
+- A sidecar that fails is replaced on its own, beside the same target, as its restart policy says.
+- It gets the revision that belongs with its target's task. The main service's rollout replaces the pods.
 - Only new limits and constraints roll on their own. A task that cannot take them in place, or needs another node, asks
-  for a new pod. The owner's task is then replaced as in a drain.
+  for a new pod. The main task is then replaced as in a drain.
 """
 
 from __future__ import annotations
@@ -33,39 +33,39 @@ from orch_manager.state.pods import is_open
 from orch_manager.store.schema import copy_of
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import slot_of
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import PAUSED
 from orch_model.services.restart import decide_restart
 from orch_model.services.revisions import without_new_revision
 from orch_proto.objects_pb2 import Task
 
 
-def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
-    """Returns the actions that make a sidecar follow `partners`, which are all the tasks of its partner."""
+def decide(context: ServiceContext, targets: Sequence[Task]) -> Decisions:
+    """Returns the actions that make a sidecar follow `targets`, which are all the tasks of its target."""
     service = context.service
     slots = _own_slots(context)
-    live_partners = {partner.id: partner for partner in partners if is_open(partner)}
-    kept_slots = {slot_of(partner) for partner in partners if partner.desired_state < task_states.REMOVE}
+    live_targets = {target.id: target for target in targets if is_open(target)}
+    kept_slots = {slot_of(target) for target in targets if target.desired_state < task_states.REMOVE}
 
     decisions = Decisions()
-    reason = f"it follows its partner {partner_of(service.spec.task)}"
+    reason = f"it follows its main service {sidecar_target(service.spec.task)}"
     for task in context.tasks:
-        # A slot that the partner has scaled away loses its history too.
+        # A slot that the target has scaled away loses its history too.
         state = task_states.SHUTDOWN if slot_of(task) in kept_slots else task_states.REMOVE
-        if task.partner_task_id not in live_partners and task.desired_state < state:
+        if task.target_task_id not in live_targets and task.desired_state < state:
             decisions.actions.append(SetDesired(task, state, reason))
 
     # During a rollout, old and new pods run side by side. Each is healed with its own revision.
     in_new_pods, in_old_pods = Decisions(), Decisions()
     stable_slots = None
-    for partner in live_partners.values():
-        revision = revision_beside(partner, service)
+    for target in live_targets.values():
+        revision = revision_beside(target, service)
         if revision is service:
-            _follow(slots, partner, in_new_pods)
+            _follow(slots, target, in_new_pods)
         elif revision is not None:
             if stable_slots is None:
                 stable_slots = Slots(replace(context, service=without_new_revision(service)))
-            _follow(stable_slots, partner, in_old_pods)
+            _follow(stable_slots, target, in_old_pods)
     decisions.extend(with_versions(slots, in_new_pods))
     decisions.extend(in_old_pods.for_stable_revision())
 
@@ -82,16 +82,16 @@ def _own_slots(context: ServiceContext) -> Slots:
     return Slots(replace(context, service=service))
 
 
-def _follow(slots: Slots, partner: Task, decisions: Decisions) -> None:
-    """Keeps one task beside a partner's task."""
-    slot = slot_of(partner)
-    own = [task for task in slots.all.get(slot, ()) if task.partner_task_id == partner.id]
+def _follow(slots: Slots, target: Task, decisions: Decisions) -> None:
+    """Keeps one task beside a target's task."""
+    slot = slot_of(target)
+    own = [task for task in slots.all.get(slot, ()) if task.target_task_id == target.id]
     live = sorted(filter(task_states.should_run, own), key=lambda task: (task_states.is_serving(task), task.id))
     if not live:
         if not _is_exhausted(slots, own):
-            state = task_states.READY if _awaits_old_task(slots, partner) else task_states.RUNNING
-            reason = f"joins its partner {partner.service_name}"
-            decisions.actions.append(Create(slot, reason, state, partner_task_id=partner.id))
+            state = task_states.READY if _awaits_old_task(slots, target) else task_states.RUNNING
+            reason = f"joins its main service {target.service_name}"
+            decisions.actions.append(Create(slot, reason, state, target_task_id=target.id))
         return
 
     *duplicates, task = live
@@ -105,22 +105,22 @@ def _follow(slots: Slots, partner: Task, decisions: Decisions) -> None:
     create, reason = replacement(slots, slot, task, eviction="")
     decisions.stop(task, reason)
     if create is not None:
-        decisions.actions.append(replace(create, partner_task_id=partner.id))
+        decisions.actions.append(replace(create, target_task_id=target.id))
 
 
-def _awaits_old_task(slots: Slots, partner: Task) -> bool:
+def _awaits_old_task(slots: Slots, target: Task) -> bool:
     """Returns whether a new task must wait for one in the same pod, or for one from before the service joined a pod.
 
-    Tasks in another pod do not count. They stop before their partner does, and this partner waits for that if it must.
+    Tasks in another pod do not count. They stop before their target does, and this target waits for that if it must.
     """
-    slot = slot_of(partner)
-    if any(task.partner_task_id in ("", partner.id) for task in slots.stopping(slot, set())):
+    slot = slot_of(target)
+    if any(task.target_task_id in ("", target.id) for task in slots.stopping(slot, set())):
         return True
-    return any(not task.partner_task_id for task in slots.live.get(slot, ()))
+    return any(not task.target_task_id for task in slots.live.get(slot, ()))
 
 
 def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
-    """Returns whether the last task beside a partner has exited, and the restart policy allows no other."""
+    """Returns whether the last task beside a target has exited, and the restart policy allows no other."""
     last = task_states.newest(history)
     if last is None or not task_states.is_terminal(last):
         return False
@@ -131,10 +131,10 @@ def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
 
 
 def decide_update(
-    context: ServiceContext, owners: Mapping[str, Task]
+    context: ServiceContext, main_tasks: Mapping[str, Task]
 ) -> tuple[Decisions, rolling_update.SetUpdateState | None]:
-    """Works like `rolling_update.decide`, but replaces pods. `owners` has the owner's task by each live task's ID."""
-    context = replace(context, tasks=[_as_its_pod(task, owners.get(task.id)) for task in context.tasks])
+    """Works like `rolling_update.decide`, but replaces pods. `main_tasks` has the main task by each live task's ID."""
+    context = replace(context, tasks=[_as_its_pod(task, main_tasks.get(task.id)) for task in context.tasks])
     has_own_rollout = not context.service.rolls_with_pod
     decisions, change = Decisions(), None
     if has_own_rollout:
@@ -148,15 +148,15 @@ def decide_update(
     # A paused or reverted update withdraws its request, so a start-first pod that has not come up is dropped.
     may_update = has_own_rollout and context.service.update_status.state not in PAUSED
     for task in context.tasks:
-        owner = owners.get(task.id)
-        if owner is None or owner.replaced_for not in ("", name):  # the request of another sidecar stands
+        main = main_tasks.get(task.id)
+        if main is None or main.replaced_for not in ("", name):  # the request of another sidecar stands
             continue
-        has_asked = owner.replaced_for == name
+        has_asked = main.replaced_for == name
         has_its_turn = has_asked or slot_of(task) in due
         needs_update = may_update and has_its_turn and slots.is_outdated(task)
         wants_new_pod = needs_update or _needs_another_node(task, context, has_asked=has_asked)
         if wants_new_pod != has_asked:
-            decisions.actions.append(ReplacePod(owner, name if wants_new_pod else ""))
+            decisions.actions.append(ReplacePod(main, name if wants_new_pod else ""))
     return decisions, change
 
 
@@ -171,9 +171,9 @@ def _needs_another_node(task: Task, context: ServiceContext, *, has_asked: bool)
     return bool(first_violated(constraints_of(task.spec), node))
 
 
-def _as_its_pod(task: Task, owner: Task | None) -> Task:
+def _as_its_pod(task: Task, main: Task | None) -> Task:
     """Shows a task as starting until its whole pod runs, so that an update takes one pod after another."""
-    is_pod_starting = owner is not None and owner.status.state < task_states.RUNNING
+    is_pod_starting = main is not None and main.status.state < task_states.RUNNING
     if is_pod_starting and task.status.state == task_states.RUNNING:
         task = copy_of(task)
         task.status.state = task_states.STARTING

@@ -14,88 +14,88 @@ from orch_manager.releases.pods import is_given_up, rollout_members, with_rollou
 from orch_manager.releases.stops import as_started, as_stopped
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
-from orch_manager.state.pods import is_open, owner_task, partner_service
+from orch_manager.state.pods import is_open, main_task_of, target_service
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
-from orch_model.services.pods import keeps_partner, partner_of, pod_version
+from orch_model.services.pods import keeps_sidecar_target, pod_version, sidecar_target
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
-from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
+from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wait
 
 
 class SidecarIndex:
     """The sidecars of each service, which need a decision whenever it or one of its tasks changes."""
 
     def __init__(self) -> None:
-        #: By the name of a partner, the names of its sidecars by ID.
-        self._by_partner: dict[str, dict[str, str]] = {}
+        #: By the name of a target, the names of its sidecars by ID.
+        self._by_target: dict[str, dict[str, str]] = {}
 
     def observe(self, old: Service | None, new: Service | None) -> None:
         """Notes a change to a service."""
         if old:
-            for partner in _partner_names(old) & self._by_partner.keys():
-                self._by_partner[partner].pop(old.id, None)
-                if not self._by_partner[partner]:
-                    del self._by_partner[partner]
+            for target in _target_names(old) & self._by_target.keys():
+                self._by_target[target].pop(old.id, None)
+                if not self._by_target[target]:
+                    del self._by_target[target]
         if new:
-            for partner in _partner_names(new):
-                self._by_partner.setdefault(partner, {})[new.id] = new.spec.annotations.name
+            for target in _target_names(new):
+                self._by_target.setdefault(target, {})[new.id] = new.spec.annotations.name
 
     def behind(self, name: str) -> Iterator[str]:
         """Yields the IDs of the services that share a service's network, directly or through others."""
         names = [name]
         for each in names:
-            for service_id, sidecar in self._by_partner.get(each, {}).items():
+            for service_id, sidecar in self._by_target.get(each, {}).items():
                 if sidecar not in names:
                     names.append(sidecar)
                     yield service_id
 
 
-def _partner_names(service: Service) -> set[str]:
-    return {partner_of(service.spec.task), partner_of(service.previous.spec.task)} - {""}
+def _target_names(service: Service) -> set[str]:
+    return {sidecar_target(service.spec.task), sidecar_target(service.previous.spec.task)} - {""}
 
 
-def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
-    """Returns what a sidecar waits for if its partner is gone, or has returned to a version without it."""
-    name = partner_of(service.spec.task)
-    partner = partner_service(reader, service.spec)
+def missing_target(reader: StoreReader, service: Service) -> Wait | None:
+    """Returns what a sidecar waits for if its target is gone, or has returned to a version without it."""
+    name = sidecar_target(service.spec.task)
+    target = target_service(reader, service.spec)
     if not name:
         return None
-    if partner is None or partner.pending_delete:
-        message = f"waits for its partner {name}, which was removed: deploy both again, or remove this one"
+    if target is None or target.pending_delete:
+        message = f"waits for its main service {name}, which was removed: deploy both again, or remove this one"
     elif service.is_retiring and is_given_up(reader, service):
         message = f"it came with a release of {name} that was rolled back"
-    elif pod_version(partner) != pod_version(service) and not service.is_retiring:
-        message = f"waits for its partner {name}, which was rolled back: deploy both again, or remove this one"
+    elif pod_version(target) != pod_version(service) and not service.is_retiring:
+        message = f"waits for its main service {name}, which was rolled back: deploy both again, or remove this one"
     else:
         return None
-    return Wait(reason=WAIT_REASON_PARTNER, service=name, message=message)
+    return Wait(reason=WAIT_REASON_SIDECAR_TARGET, service=name, message=message)
 
 
 def follow_stop(transaction: Transaction, service: Service) -> None:
     """Stops or starts a service that has joined a pod, because a pod runs only as a whole."""
-    partner = partner_service(transaction, service.spec)
-    if partner is None or is_stopped(partner) == is_stopped(service):
+    target = target_service(transaction, service.spec)
+    if target is None or is_stopped(target) == is_stopped(service):
         return
     now_ms = transaction.now_unix_ms
-    transaction.stage(as_stopped(service, now_ms) if is_stopped(partner) else as_started(transaction, service, now_ms))
+    transaction.stage(as_stopped(service, now_ms) if is_stopped(target) else as_started(transaction, service, now_ms))
 
 
 def follow_count(transaction: Transaction, service: Service) -> None:
-    """Gives a sidecar the number of tasks that its partner has."""
+    """Gives a sidecar the number of tasks that its target has."""
     edited = copy_of(service)
-    partner = partner_service(transaction, service.spec)
-    if missing := missing_partner(transaction, service):
+    target = target_service(transaction, service.spec)
+    if missing := missing_target(transaction, service):
         edited = with_obstacle(service, missing, transaction.now_unix_ms)
         if service.rolls_with_pod:
             edited.ClearField("update_status")
-    elif partner is not None and is_global(partner) == is_global(service):
-        edited.spec.mode.CopyFrom(partner.spec.mode)
-        edited.idle_since_unix_ms = partner.idle_since_unix_ms
-        if partner.HasField("global_nodes"):
-            edited.global_nodes = partner.global_nodes
+    elif target is not None and is_global(target) == is_global(service):
+        edited.spec.mode.CopyFrom(target.spec.mode)
+        edited.idle_since_unix_ms = target.idle_since_unix_ms
+        if target.HasField("global_nodes"):
+            edited.global_nodes = target.global_nodes
     if edited != service:
         transaction.stage(edited)
 
@@ -103,25 +103,25 @@ def follow_count(transaction: Transaction, service: Service) -> None:
 def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
     """Shows the rollout of its pod on a sidecar. If the sidecar has been restarted, it restarts the pod first."""
     service = context.service
-    owner = rollout_members(transaction, service)[0]
-    waits_alone = is_waiting(service) and not is_waiting(owner)
-    if owner.id == service.id or waits_alone:
+    main = rollout_members(transaction, service)[0]
+    waits_alone = is_waiting(service) and not is_waiting(main)
+    if main.id == service.id or waits_alone:
         return
     outdated = (task for task in context.tasks if task_states.should_run(task) and not belongs_to(task, service))
-    pod_owners = (owner_task(transaction, task) for task in outdated)
-    # The owner's rollout would not replace an outdated task in a pod whose owner is up to date.
-    if any(task.service_id == owner.id and is_open(task) and belongs_to(task, owner) for task in pod_owners):
-        spec = copy_spec(owner.spec)
+    main_tasks = (main_task_of(transaction, task) for task in outdated)
+    # The main service's rollout would not replace an outdated task in a pod whose main task is up to date.
+    if any(task.service_id == main.id and is_open(task) and belongs_to(task, main) for task in main_tasks):
+        spec = copy_spec(main.spec)
         spec.task.force_update += 1
-        owner = with_new_spec(owner, spec, context.now_ms)
-        transaction.stage(owner)
-    edited = with_rollout_of(service, owner, context.now_ms)
+        main = with_new_spec(main, spec, context.now_ms)
+        transaction.stage(main)
+    edited = with_rollout_of(service, main, context.now_ms)
     if edited != service:
         transaction.stage(edited)
 
 
 def with_sidecar_tasks(reader: StoreReader, context: ServiceContext) -> ServiceContext:
-    """Adds what the rollout of a pod's owner needs to know about the other members."""
+    """Adds what the rollout of a pod's main service needs to know about the other members."""
     if context.service.update_status.state not in UNFINISHED:
         return context
     by_slot: dict[Slot, list[Task]] = {}
@@ -133,20 +133,20 @@ def with_sidecar_tasks(reader: StoreReader, context: ServiceContext) -> ServiceC
 
 
 def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
-    """Calls `pods.decide` with the partner's tasks."""
-    partner = partner_service(reader, context.service.spec)
-    is_usable = partner is not None and is_global(partner) == is_global(context.service)
-    tasks = reader.find(Task, service_id=partner.id) if partner and is_usable else ()
-    former = None if keeps_partner(context.service) else partner_service(reader, context.service.previous.spec)
+    """Calls `pods.decide` with the target's tasks."""
+    target = target_service(reader, context.service.spec)
+    is_usable = target is not None and is_global(target) == is_global(context.service)
+    tasks = reader.find(Task, service_id=target.id) if target and is_usable else ()
+    former = None if keeps_sidecar_target(context.service) else target_service(reader, context.service.previous.spec)
     if former is not None and former.is_retiring and former.team == context.service.team:
         tasks = [*tasks, *reader.find(Task, service_id=former.id)]  # it serves until its successor has succeeded
     return pods.decide(context, tasks)
 
 
 def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
-    """Calls `pods.decide_update` with the owner's tasks."""
-    owners = {task.id: owner_task(reader, task) for task in context.tasks if task_states.should_run(task)}
-    if is_global(context.service):  # it belongs only on the nodes of its partner
-        used = {task.node_id for task in owners.values()}
+    """Calls `pods.decide_update` with the main tasks."""
+    main_tasks = {task.id: main_task_of(reader, task) for task in context.tasks if task_states.should_run(task)}
+    if is_global(context.service):  # it belongs only on the nodes of its target
+        used = {task.node_id for task in main_tasks.values()}
         context = replace(context, nodes={key: node for key in used if (node := context.nodes.get(key))})
-    return pods.decide_update(context, owners)
+    return pods.decide_update(context, main_tasks)

@@ -90,7 +90,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     task.restart_count = action.restart_count
     task.is_provisional = job_starts.has_limited_attempts(task)
     task.stop_first_reason = action.stop_first_reason
-    task.partner_task_id = action.partner_task_id
+    task.target_task_id = action.target_task_id
     task.status.message = action.reason
     if action.move:
         task.node_id = action.move.node_id

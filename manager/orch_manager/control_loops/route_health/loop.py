@@ -17,7 +17,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.guards import assigned_routes
 from orch_model.services.modes import desired_tasks
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.status.request_causes import likely_dependencies
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
@@ -174,8 +174,8 @@ def _uses_any(reader: StoreReader, service: Service, members: list[Service]) -> 
 
 
 def _may_have_woken(service: Service) -> bool:
-    """A member of a pod wakes with its partner."""
-    return bool(service.spec.idle_after_ms or partner_of(service.spec.task))
+    """A sidecar wakes with its main service."""
+    return bool(service.spec.idle_after_ms or sidecar_target(service.spec.task))
 
 
 def _routes(service: Service) -> dict[HostAndPath, Route]:

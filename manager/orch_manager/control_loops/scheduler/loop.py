@@ -21,7 +21,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.constraints import constraints_of, first_violated
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.standalone_runs import awaits_start
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task, Volume, VolumeCopy
@@ -90,7 +90,7 @@ class Scheduler:
             self._nodes.volumes.put_service(object_id, new if isinstance(new, Service) else None)
             if new is None:
                 self._nodes.forget_failures(object_id)
-            if any(partner_of(item.spec.task) for item in (old, new) if isinstance(item, Service)):
+            if any(sidecar_target(item.spec.task) for item in (old, new) if isinstance(item, Service)):
                 self._retry()  # its pod may have waited for it
         elif isinstance(new, VolumeCopy):
             self._nodes.volumes.put_copy(new)

@@ -12,11 +12,11 @@ from orch_manager.control_loops.scheduler.volume_affinity import Affinities
 from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
-from orch_manager.state.pods import is_open, owner_task, pod_tasks, running_members
+from orch_manager.state.pods import is_open, main_task_of, pod_tasks, running_members
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import sidecar_target
 from orch_model.services.revisions import is_waiting, without_new_revision
 from orch_model.services.standalone_runs import node_pin
 from orch_proto.objects_pb2 import Service, Task
@@ -79,7 +79,7 @@ def _place_on(task: Task, node_id: str, nodes: NodeSet, now_ms: int) -> Placemen
 
 
 def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
-    """Places all the tasks of a pod, or none. The owner's comes first."""
+    """Places all the tasks of a pod, or none. The main task comes first."""
     chosen = choose_node(pod, nodes, now_ms)
     if chosen.node_id:
         return [_place_on(task, chosen.node_id, nodes, now_ms) for task in pod]
@@ -92,12 +92,12 @@ def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placemen
 def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], list[Task]]:
     """Splits pending tasks into those outside pods and those in pods. It adds the other pending tasks of each pod."""
     services = filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks}))
-    owners = {service.id for service in services if len(running_members(reader, service)) > 1}
+    main_service_ids = {service.id for service in services if len(running_members(reader, service)) > 1}
     alone = []
     members = dict[str, Task]()
     for task in tasks:
-        is_owner = task.service_id in owners and is_open(task)
-        if not is_owner and not partner_of(task.spec):
+        is_main = task.service_id in main_service_ids and is_open(task)
+        if not is_main and not sidecar_target(task.spec):
             alone.append(task)
         elif task.id not in members:
             mates = (mate for mate in pod_tasks(reader, task) if mate.status.state == task_states.PENDING)
@@ -109,22 +109,22 @@ def place_pods(reader: StoreReader, tasks: Sequence[Task], nodes: NodeSet, now_m
     """Places pending tasks that belong to pods."""
     pods: dict[str, dict[str, Task]] = {}
     for task in tasks:
-        pods.setdefault(owner_task(reader, task).id, {})[task.id] = task
+        pods.setdefault(main_task_of(reader, task).id, {})[task.id] = task
     results = (attempt(next(iter(pod.values())), _place_members, reader, pod, nodes, now_ms) for pod in pods.values())
     return [placement for result in results for placement in result or ()]
 
 
 def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> tuple[list[Task], str]:
-    """Returns a task for each member of a pod, with the owner's first, and the name of a member to wait for, if any."""
-    owner, *others = pod_tasks(reader, next(iter(pending.values())))
-    pod = [owner]
-    service = reader.get(Service, owner.service_id)
+    """Returns a task for each member of a pod, main task first, and the name of a member to wait for, if any."""
+    main, *others = pod_tasks(reader, next(iter(pending.values())))
+    pod = [main]
+    service = reader.get(Service, main.service_id)
     if service is None:
-        return pod, "its partner"
-    has_owner = is_open(owner) and not partner_of(owner.spec)
-    missing = "" if has_owner else "its partner"
-    live = {task.service_name: task for task in (owner, *others) if task_states.should_run(task)}
-    members = {owner.service_name: owner}
+        return pod, "its main service"
+    has_main = is_open(main) and not sidecar_target(main.spec)
+    missing = "" if has_main else "its main service"
+    live = {task.service_name: task for task in (main, *others) if task_states.should_run(task)}
+    members = {main.service_name: main}
     for sidecar in running_members(reader, service)[1:]:
         name = sidecar.spec.annotations.name
         task = live.get(name) or _stand_in(sidecar, members, now_ms)
@@ -133,40 +133,40 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
         pod.append(task)
         members[name] = task
         waits = is_waiting(sidecar) and task.spec.pod_version == sidecar.spec.task.pod_version
-        is_held = sidecar.pending_delete or waits or sidecar.fault or partner_of(task.spec) not in live
-        lags_behind = owner.id in pending and task.id not in pending
+        is_held = sidecar.pending_delete or waits or sidecar.fault or sidecar_target(task.spec) not in live
+        lags_behind = main.id in pending and task.id not in pending
         if lags_behind and not is_held:  # one that is held back joins the pod later
             missing = name
     return pod, missing
 
 
 def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
-    """Places the pending tasks of one pod: beside their owner if that has a node, and otherwise all together."""
+    """Places the pending tasks of one pod: beside the main task if that has a node, and otherwise all together."""
     pod, missing = _assemble(reader, pending, now_ms)
-    owner = pod[0]
-    if not missing and owner.status.state >= task_states.ASSIGNED:
+    main = pod[0]
+    if not missing and main.status.state >= task_states.ASSIGNED:
         return [_join(task, pod, nodes, now_ms) for task in pending.values()]
-    if missing or owner.id not in pending:
-        reason = f"waiting for {missing or owner.service_name}, which is in its pod"
+    if missing or main.id not in pending:
+        reason = f"waiting for {missing or main.service_name}, which is in its pod"
         return [Placement(task, "", reason, awaits_stop=True) for task in pending.values()]
     placements = place_pod(pod, nodes, now_ms)
     for stand_in in (task for task in pod if task.id not in pending):
         nodes.drop_task(stand_in.id)
     if not placements[0].node_id and _fits_without_old_pod(reader, pod, nodes, now_ms):
-        placements = [replace(item, awaits_stop=True, blocked_by_old_task=item.task is owner) for item in placements]
+        placements = [replace(item, awaits_stop=True, blocked_by_old_task=item.task is main) for item in placements]
     return [placement for placement in placements if placement.task.id in pending]
 
 
 def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
     """Returns the task that a sidecar will get in a pod, if any. The node must suit one that starts later too."""
-    partner = members.get(partner_of(sidecar.spec.task)) or members.get(partner_of(sidecar.previous.spec.task))
-    if partner is None or sidecar.pending_delete:
+    target = members.get(sidecar_target(sidecar.spec.task)) or members.get(sidecar_target(sidecar.previous.spec.task))
+    if target is None or sidecar.pending_delete:
         return None
-    revision = revision_beside(partner, sidecar)
+    revision = revision_beside(target, sidecar)
     if revision is None:
         return None
     service = sidecar if revision is sidecar else without_new_revision(sidecar)
-    return task_states.new_task(service, slot_of(partner), task_id=sidecar.id, now_ms=now_ms)
+    return task_states.new_task(service, slot_of(target), task_id=sidecar.id, now_ms=now_ms)
 
 
 def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:

@@ -146,10 +146,10 @@ def test_forwarding_outlives_its_manager(healthy_cluster: Playground, tmp_path: 
 POD = """
 x-common: &common {{image: test:1, stop_grace_period: 0s}}
 services:
-  owner: {{<<: *common, command: "nc -ll -p 7 -e cat", {settings}}}
+  main: {{<<: *common, command: "nc -ll -p 7 -e cat", {settings}}}
   sidecar:
     <<: *common
-    network_mode: service:owner
+    network_mode: service:main
     command: [sh, -c, "httpd -f -h /etc -p $$(hostname -i):80"]
     healthcheck: {{interval: 200ms, start_period: 20s}}
     x-orch: {{healthcheck: {{http: 80/hostname}}}}
@@ -157,7 +157,7 @@ services:
 
 
 def test_a_pod_is_no_way_into_a_privileged_task(clean: Playground) -> None:
-    """A sidecar is checked and reached in its partner's network, so the partner has only what the team may have."""
+    """A sidecar is checked and reached in its target's network, so the target has only what the team may have."""
     with clean.team("peas"):
         clean.deploy("peas", POD.format(settings=""))
         with forwarding(clean, "peas_sidecar", "0:7", env=clean.user("podder", "--team=peas")) as (echo,):
@@ -171,4 +171,4 @@ def test_a_pod_is_no_way_into_a_privileged_task(clean: Playground) -> None:
 def test_a_sidecar_that_binds_its_host_name_is_reached_from_outside(clean: Playground) -> None:
     """The name resolves to the pod's address."""
     clean.deploy("pod", POD.format(settings="") + "  client: *common\n")
-    assert clean.orch("exec", "pod_client", "wget", "-qO-", "http://owner/hostname").stdout
+    assert clean.orch("exec", "pod_client", "wget", "-qO-", "http://main/hostname").stdout

@@ -1,4 +1,4 @@
-"""A sidecar's traffic takes its partner's tunnel or goes nowhere, with real tun devices."""
+"""A sidecar's traffic takes its target's tunnel or goes nowhere, with real tun devices."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Pod:
         """Waits until another task of the sidecar runs, and the outside can hear it."""
         wait_for(lambda: [task for task in self.playground.running("pod_app") if task.id != self.app.id], "a task", 60)
         (self.vpn,), (self.app,) = (self.playground.wait_running(name, 1) for name in ("pod_vpn", "pod_app"))
-        assert self.app.partner_task_id == self.vpn.id
+        assert self.app.target_task_id == self.vpn.id
         name = self.playground.orch("exec", "pod_app", "hostname").stdout.strip()
         wait_for(lambda: f"alive {name}" in self.received(), "a packet that avoids the tunnel")
 
@@ -78,7 +78,7 @@ def pod(clean: Playground, tmp_path: Path) -> Pod:
     return deployed
 
 
-def test_nothing_leaks_when_orch_ends_the_partner(pod: Pod) -> None:
+def test_nothing_leaks_when_orch_ends_the_target(pod: Pod) -> None:
     """Not one packet gets out during starts, updates, a failed health check, a kill, a crash or a removal."""
     orch = pod.playground.orch
     assert "search tunnel.test" in orch("exec", "pod_app", "cat", "/etc/resolv.conf").stdout
@@ -91,17 +91,17 @@ def test_nothing_leaks_when_orch_ends_the_partner(pod: Pod) -> None:
     pod.wait_for_new_sidecar()
     pod.playground.kill("orchd")
     pod.playground.recover()
-    partner = pod.vpn.id
+    target = pod.vpn.id
     orch("kill", pod.app.id)
     pod.wait_for_new_sidecar()
-    assert pod.vpn.id == partner, "neither a restart of orchd nor a sidecar's failure replaces the partner"
+    assert pod.vpn.id == target, "neither a restart of orchd nor a sidecar's failure replaces the target"
     orch("service", "rm", "pod_vpn")
     wait_for(lambda: not pod.playground.running("pod_app"), "the sidecar to stop")
     assert pod.leaks() == 0
 
 
 @pytest.mark.parametrize("absent", ["nothing", "orchd", "manager"])
-def test_a_crash_of_the_partner_kills_the_sidecar(pod: Pod, absent: str) -> None:
+def test_a_crash_of_the_target_kills_the_sidecar(pod: Pod, absent: str) -> None:
     """The node does that alone. It then starts both again, also without a leader. Nothing leaks meanwhile."""
     playground, old = pod.playground, pod.app.id
     vpn, app = task_processes([pod.vpn, pod.app]).values()
@@ -123,7 +123,7 @@ def test_a_crash_of_the_partner_kills_the_sidecar(pod: Pod, absent: str) -> None
     assert pod.leaks() == 0
 
 
-def test_a_new_supervisor_kills_the_sidecars_of_a_dead_partner(pod: Pod) -> None:
+def test_a_new_supervisor_kills_the_sidecars_of_a_dead_target(pod: Pod) -> None:
     """Until then, the sidecar runs, but the tunnel's routes still swallow its traffic."""
     vpn, app = task_processes([pod.vpn, pod.app]).values()
     assert vpn is not None

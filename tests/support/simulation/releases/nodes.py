@@ -35,7 +35,7 @@ class Process(NamedTuple):
     """A program that a node has started."""
 
     task_id: str
-    partner_id: str
+    target_id: str
     service: str
     role: str
     release: int
@@ -220,7 +220,7 @@ class ProgramNode(SimulatedAgent):
         secrets = [self._assignments.assigned.secrets[each.secret_id] for each in container.secrets]
         process = self.processes[task.id] = Process(
             task.id,
-            task.partner_task_id,
+            task.target_task_id,
             task.service_name,
             values["ROLE"],
             int(values["RELEASE"]),
@@ -280,7 +280,7 @@ class ProgramNode(SimulatedAgent):
         self._set_status(local, types.TASK_STATE_STARTING)
         if local.task.spec.container.healthcheck.test:
             await asyncio.sleep(_HEALTHY_AFTER_S)
-        pod.up(1, pod.release_partner)
+        pod.up(1, pod.release_target)
         if await _until(local, lambda: not pod.awaited):
             self._set_status(local, task_states.RUNNING)
             await _until(local, lambda: False)

@@ -120,7 +120,7 @@ class Story:
             sites = [each for each in sites if each.service == f"shop_{file.name}"]
         left_out = {each.task_id for each in self.now.of("site") if each not in sites}
         found = {(each.service, each.release, each.password) for each in sites}
-        sidecars = {each.release for each in self.now.of("sidecar") if each.partner_id not in left_out}
+        sidecars = {each.release for each in self.now.of("sidecar") if each.target_id not in left_out}
         return found == {(f"shop_{file.name}", file.release, file.password)} and sidecars <= {file.release}
 
 
@@ -182,8 +182,8 @@ def keeps_serving(story: Story) -> Iterator[str]:
     is_stranded = not story.world.usable_nodes and all(node.connected for node in story.world.nodes)
     if lost and is_stranded and story.just_did(ops.Drain):
         yield "a drain has cut the site off from its data"
-    partners = {each.partner_id for each in story.now.of("sidecar")}
-    if story.shape.pod and any(each.task_id not in partners for each in story.now.good_sites):
+    targets = {each.target_id for each in story.now.of("sidecar")}
+    if story.shape.pod and any(each.task_id not in targets for each in story.now.good_sites):
         yield "a pod lacks its sidecar"
     if story.last.did(ops.RunJob) and story.before.answering and story.now.answering:
         runs = sum(each.role == "report" for each in story.started)
@@ -309,7 +309,7 @@ def rollback_restores(story: Story) -> Iterator[str]:
         own = {each.release for each in story.now.of("site") if each.service == story.world.site}
         if (own or set(running.values())) not in allowed:
             yield "the service's last version does not run"
-        elif any(each.release != running.get(each.partner_id) for each in story.now.of("sidecar")):
+        elif any(each.release != running.get(each.target_id) for each in story.now.of("sidecar")):
             yield "the sidecar has not returned"
 
 

@@ -56,7 +56,7 @@ class Pods(World):
         """For each pod, the releases of the site and of its sidecars."""
         running = sorted(self.processes.values(), key=lambda each: (each.role != "site", each.service))
         sites = (each.task_id for each in running if each.role == "site")
-        return sorted("".join(str(p.release) for p in running if key in (p.task_id, p.partner_id)) for key in sites)
+        return sorted("".join(str(p.release) for p in running if key in (p.task_id, p.target_id)) for key in sites)
 
 
 def simulated(scenario: Callable[[Pods], Awaitable[None]], *, has_visitors: bool = False) -> Callable[[], None]:

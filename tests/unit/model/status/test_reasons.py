@@ -14,9 +14,9 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import JobRun, Service, Task
 
 
-def _service(name: str, partner: str = "", replicas: int = 1) -> Service:
+def _service(name: str, target: str = "", replicas: int = 1) -> Service:
     service = Service(id=name, spec={"annotations": {"name": name}, "mode": {"replicated": {"replicas": replicas}}})
-    service.spec.task.container.namespaces.network = partner and f"service:{partner}"
+    service.spec.task.container.namespaces.network = target and f"service:{target}"
     return service
 
 
@@ -46,24 +46,24 @@ def test_the_members_of_a_pod_name_each_other() -> None:
     snapshot = _snapshot(_service("web"), _service("side", "web"))
     assert "beside each task of web" in _steps(snapshot, "side")
     assert "together with side" in _steps(snapshot, "web")
-    assert _web_ui(snapshot)["services"]["side"]["partner"] == "web"
+    assert _web_ui(snapshot)["services"]["side"]["main_service"] == "web"
     facts = _service_facts(_service("side", "web"), _service("side", "web", 2), by_user=False)
-    assert [reason for _, _, reason in facts] == ["from 1 to 2, with its partner web"]
+    assert [reason for _, _, reason in facts] == ["from 1 to 2, with its main service web"]
 
 
-def test_a_sidecar_that_stops_with_its_partner_says_so() -> None:
+def test_a_sidecar_that_stops_with_its_target_says_so() -> None:
     """The event is more than a detail, because the sidecar's own history has no other cause for it."""
-    old, new = _task("side"), _task("side", partner_task_id="p")
-    new.desired_state, new.status.message = types.TASK_STATE_SHUTDOWN, "it follows its partner web"
-    assert [reason for level, _, reason in _task_facts(old, new) if level] == ["it follows its partner web"]
+    old, new = _task("side"), _task("side", target_task_id="p")
+    new.desired_state, new.status.message = types.TASK_STATE_SHUTDOWN, "it follows its main service web"
+    assert [reason for level, _, reason in _task_facts(old, new) if level] == ["it follows its main service web"]
 
 
-def test_a_sidecar_without_its_partner_is_a_problem_at_once() -> None:
-    """Waiting does not bring the partner back."""
+def test_a_sidecar_without_its_target_is_a_problem_at_once() -> None:
+    """Waiting does not bring the target back."""
     side = _service("side", "web")
-    side.wait.message, side.wait.since_unix_ms = "waits for its partner web, which was removed", 1
+    side.wait.message, side.wait.since_unix_ms = "waits for its main service web, which was removed", 1
     assert [each.summary for each in find_problems(_snapshot(side)) if each.name == "side"] == [
-        "has lost its partner (0 of 1 replica running)"
+        "has lost its main service (0 of 1 replica running)"
     ]
     assert not [each for each in find_problems(_snapshot(side, _service("web"))) if each.name == "side"]
 

@@ -62,7 +62,7 @@ def test_only_a_problem_that_explains_the_errors_is_their_cause(
 
 
 def test_the_advised_logs_are_those_of_the_whole_pod() -> None:
-    """Its owner has the route, but any member may be the one that answers."""
+    """Its main service has the route, but any member may be the one that answers."""
     snapshot = failing()
     snapshot.services["api"].spec.task.container.namespaces.network = "service:shop_web"
     snapshot.services["mailer"].spec.task.container.namespaces.network = "service:shop_api"

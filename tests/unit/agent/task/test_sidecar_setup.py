@@ -1,4 +1,4 @@
-"""What a sidecar needs from its partner before it starts."""
+"""What a sidecar needs from its target before it starts."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from orch_agent.task import controller
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.pods import PodLink, PodLinks
 from orch_agent.task.record import TaskRecord, TaskRecords
-from orch_agent.task.setup import partner
+from orch_agent.task.setup import sidecar as sidecar_setup
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_RUNNING, TASK_STATE_STARTING, TaskStatus
 from support.agent.scripted import TaskHarness, make_harness, play
 
 
 def _interrupted_start(directory: Path) -> tuple[PodLink, TaskHarness]:
-    """Returns a partner and its sidecar as an agent adopts them whose predecessor died while it started the sidecar."""
+    """Returns a target and its sidecar as an agent adopts them whose predecessor died while it started the sidecar."""
     pods, starting = PodLinks(), TaskStatus(state=TASK_STATE_STARTING)
     link = PodLink.of(Task(id="vpn", desired_state=TASK_STATE_RUNNING), starting, pods, has_container=True)
-    sidecar = Task(id="app", desired_state=TASK_STATE_RUNNING, partner_task_id="vpn")
+    sidecar = Task(id="app", desired_state=TASK_STATE_RUNNING, target_task_id="vpn")
     TaskRecords(directory).write_task(sidecar, TaskDependencies())
     return link, make_harness(directory, record=TaskRecord(sidecar, starting, TaskDependencies()), pods=pods)
 
 
-def test_an_interrupted_start_waits_for_the_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restarted agent starts no sidecar without its partner's name servers and lasting tunnels."""
+def test_an_interrupted_start_waits_for_the_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restarted agent starts no sidecar without its target's name servers and lasting tunnels."""
     joined = []
-    monkeypatch.setattr(controller, "join_partner", lambda *arguments: joined.append(arguments[-1]))
+    monkeypatch.setattr(controller, "join_target", lambda *arguments: joined.append(arguments[-1]))
 
     async def scenario() -> None:
         link, harness = _interrupted_start(tmp_path)
@@ -48,8 +48,8 @@ def test_an_interrupted_start_waits_for_the_partner(tmp_path: Path, monkeypatch:
     play(scenario)
 
 
-def test_a_sidecar_does_not_start_beside_a_stopping_partner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The partner may become unhealthy, and lose its tunnel, during the last steps before the sidecar's start."""
+def test_a_sidecar_does_not_start_beside_a_stopping_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The target may become unhealthy, and lose its tunnel, during the last steps before the sidecar's start."""
 
     async def scenario() -> None:
         link, harness = _interrupted_start(tmp_path)
@@ -60,7 +60,7 @@ def test_a_sidecar_does_not_start_beside_a_stopping_partner(tmp_path: Path, monk
             loop.call_soon_threadsafe(link.close)
             asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()  # waits until it has closed
 
-        monkeypatch.setattr(controller, "join_partner", join)
+        monkeypatch.setattr(controller, "join_target", join)
         await harness.controller.run()
         assert (harness.controller.status.state, harness.runtime.runs) == (TASK_STATE_FAILED, 0)
         assert not link.running
@@ -77,14 +77,14 @@ def test_a_sidecar_does_not_start_beside_a_tunnel_that_would_vanish(monkeypatch:
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 
     with Path("/dev/net/tun").open("rb"):
-        partner.keep_tunnels(Task(), os.getpid())
-        monkeypatch.setattr(partner, "pidfd_getfd", deny)
+        sidecar_setup.keep_tunnels(Task(), os.getpid())
+        monkeypatch.setattr(sidecar_setup, "pidfd_getfd", deny)
         with pytest.raises(TaskFailure, match="pidfd_getfd"):
-            partner.keep_tunnels(Task(), os.getpid())
+            sidecar_setup.keep_tunnels(Task(), os.getpid())
 
 
-def test_a_partner_that_has_exited_is_named_as_the_cause(tmp_path: Path) -> None:
+def test_a_target_that_has_exited_is_named_as_the_cause(tmp_path: Path) -> None:
     """Its files are gone with it, which is not what went wrong."""
     (tmp_path / "hostname").write_text("app\n")
     with pytest.raises(TaskFailure, match="is not running"):
-        partner.join_partner(Task(), [], tmp_path, 2**22 + 1)
+        sidecar_setup.join_target(Task(), [], tmp_path, 2**22 + 1)
