@@ -18,7 +18,7 @@ PAGE: Final = Path(__file__).resolve().parents[1] / "docs/reference/access.md"
 HEAD: Final = """\
 # API access
 
-Generated from `common/orch_rpc/method_access.py` by `python tools/access_page.py`; do not edit it by hand.
+Generated from `common/orch_rpc/method_access.py` by `python tools/access_page.py`; do not edit it manually.
 *local* is root or the `orch` group on a manager's Unix socket. *read*, *deploy* and *admin* are the roles of user
 certificates. *anonymous* is a client without a certificate on the join port. Methods that are not listed are denied.
 Every write and every denial is audited.

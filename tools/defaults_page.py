@@ -18,7 +18,7 @@ _DAY_MS = 86_400_000
 HEAD = """\
 # Defaults and limits
 
-Generated from `proto/orch_proto/defaults/` by `python tools/defaults_page.py`; do not edit it by hand.
+Generated from `proto/orch_proto/defaults/` by `python tools/defaults_page.py`; do not edit it manually.
 A *default* applies when no stack file or option sets a value. A *limit* cannot be exceeded.
 Where orch differs from Docker Swarm, the last column says why.
 """

@@ -234,7 +234,7 @@ class Orchd:
         if problem := member.manager_problem:
             reason, advice = problem
             what = "the node has joined, but its manager cannot use etcd yet"
-            raise FailedPrecondition(what, reason, f"{advice}. The manager then continues by itself")
+            raise FailedPrecondition(what, reason, f"{advice}. The manager then continues automatically")
         role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
         return daemon.JoinClusterResponse(node_id=identity.name, role=role)
 

@@ -83,7 +83,7 @@ def remove_tree(path: Path) -> None:
             continue
         except RecursionError:  # a container can nest directories without limit
             if subprocess.run(["/bin/rm", "-rf", "--", path], capture_output=True, check=False).returncode:
-                raise OSError(f"cannot remove the deeply nested directory {path}; remove it by hand") from None
+                raise OSError(f"cannot remove the deeply nested directory {path}; remove it manually") from None
     path.unlink(missing_ok=True)
 
 

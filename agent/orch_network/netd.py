@@ -59,7 +59,7 @@ class NetworkOptions:
 
 
 def parse_options(arguments: Sequence[str]) -> NetworkOptions:
-    """Parses the command line by hand, because argparse would use more memory than the DNS codec."""
+    """Parses the command line without a library, because argparse would use more memory than the DNS codec."""
     values = {"--root": "", "--node": "", "--resolv-conf": "/etc/resolv.conf"}
     rest = list(arguments)
     while rest:

@@ -215,7 +215,7 @@ class Keeper:
             for other in self.managed_processes:
                 if other.name != name:
                     continue
-                # A disabled process is not killed. It exits by itself when it has finished its work.
+                # A disabled process is not killed. It exits on its own when it has finished its work.
                 other.enabled = operation == "enable"
                 other.is_closed = operation == "close"
                 other.close_sockets_if_closed()

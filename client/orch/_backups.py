@@ -15,7 +15,7 @@ from orch_proto import backups_pb2 as backups
 from orch_proto.backups_pb2 import BackupRecord, BackupTarget, BackupTargetResponse, SavedBackup
 from orch_rpc.errors import rpc_errors
 
-#: For calls that contact the target. The leader ends each step by itself, and knows better what went wrong.
+#: For calls that contact the target. The leader ends each step itself, and knows better what went wrong.
 TARGET_TIMEOUT_S: Final = 600.0
 OnSaved = Callable[[SavedBackup], None] | None
 

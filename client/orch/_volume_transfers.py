@@ -46,7 +46,7 @@ async def outputs(
         except (Unavailable, OutcomeUnknown) as error:
             if not has_begun:
                 raise
-            advice = "no data was lost, and stopped tasks start again by themselves; repeat the command"
+            advice = "no data was lost, and stopped tasks start again automatically; repeat the command"
             raise _Interrupted(f"the attempt to {action} was interrupted", error.why or error.what, advice) from error
         except Internal as error:
             if has_begun or _WRITE_FAILED not in str(error):
@@ -77,7 +77,7 @@ async def results(
         except _Interrupted as error:
             if done and not is_drain:
                 text = f"the data is on {done[0].target}, but the wait for its users was interrupted"
-                connection.on_notice(Notice(f"{text}; they start by themselves", is_warning=True))
+                connection.on_notice(Notice(f"{text}; they start automatically", is_warning=True))
                 return
             if is_repeatable:
                 await retrying(connection, lambda: connection.control.List(probe_request()), action, error)

@@ -248,7 +248,7 @@ class Volumes:
     ) -> builtins.list[calls.TransferredVolume]:
         """Stops a volume's users, copies it to another node, and waits until they run there. The old copy stays.
 
-        It is repeated after an election. If it fails or is cancelled, the users start again by themselves.
+        It is repeated after an election. If it fails or is cancelled, the users start again automatically.
 
         Args:
             name: the volume. The other volumes of its users move with it.

@@ -187,7 +187,7 @@ _CANARY: Final = Group(
         "promote_after",
         "promote_after_ms",
         DURATION,
-        "promotes canaries that have done well for this long; default: only by hand",
+        "promotes canaries that have done well for this long; default: only manually",
     ),
     main="replicas",
 )

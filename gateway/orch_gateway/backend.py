@@ -18,7 +18,7 @@ from orch_support import loggers
 
 log = loggers.get("gateway")
 
-#: How long a request that the node can serve by itself waits for an election.
+#: How long a request that the node can serve on its own waits for an election.
 _ELECTION_WAIT_S: Final = 3.0
 
 

@@ -122,7 +122,9 @@ class EtcdClient:
             async def renew(request: etcd.LeaseRequest, **options: Any) -> int:
                 stub: Any = LeaseStub(channel)
                 stream = stub.LeaseKeepAlive(**options)
-                stream.add_done_callback(lambda _: None)  # lets it end by itself; etcd counts cancellations as failures
+                stream.add_done_callback(
+                    lambda _: None
+                )  # lets it end on its own; etcd counts cancellations as failures
                 with contextlib.suppress(asyncio.InvalidStateError):  # `read` raises the cause
                     await stream.write(request)
                 response = await stream.read()
@@ -220,7 +222,7 @@ class EtcdClient:
         raise await _explain(failures)
 
     async def _refuse_stray(self, endpoint: EtcdEndpoint, response: Any) -> None:
-        """Fails an attempt that a member answered from an empty or old state, because it was set up again by itself."""
+        """Fails an attempt that a member answered from an empty or old state, because it was set up again on its own."""
         cluster_id = _cluster_of(response)
         if cluster_id in (0, self.cluster_id):
             return

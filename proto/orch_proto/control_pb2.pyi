@@ -2636,7 +2636,7 @@ class ClusterEvent(_message.Message):
     reason: _builtins.str
     level: Global___EventLevel.ValueType
     author: _builtins.str
-    """The user whose request caused the event. Empty if orch acted by itself."""
+    """The user whose request caused the event. Empty if orch acted on its own."""
     output: _builtins.str
     """The last output of a failed task."""
     failure: _types_pb2.FailureReason.ValueType

@@ -2665,7 +2665,7 @@ class VolumeCopy(_message.Message):
 
     @_builtins.property
     def conversion_failure(self) -> _backups_pb2.LastingFailure:
-        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again by itself."""
+        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again automatically."""
 
     def __init__(
         self,
@@ -3698,7 +3698,7 @@ class StoreChanges(_message.Message):
     reason: _builtins.str
     """The purpose of the transaction, for logs and the audit trail."""
     author: _builtins.str
-    """The user whose request this is. Empty if orch acts by itself."""
+    """The user whose request this is. Empty if orch acts on its own."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreChange]: ...
     @_builtins.property

@@ -1361,7 +1361,7 @@ class VolumeSpec(_message.Message):
     def backup(self) -> _backups_pb2.BackupPolicy: ...
     @_builtins.property
     def failover(self) -> Global___FailoverPolicy:
-        """Set if the leader may switch to the standby by itself."""
+        """Set if the leader may switch to the standby automatically."""
 
     def __init__(
         self,

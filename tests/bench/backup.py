@@ -1,7 +1,7 @@
-"""Time and peak memory of `orch backup run` and `orch volume restore`, against rsync and restic by hand.
+"""Time and peak memory of `orch backup run` and `orch volume restore`, against plain rsync and restic.
 
 Both use a directory as the target, and new random data in each round. The times include the start of the commands.
-`orch backup run` also saves the cluster's state, which the commands by hand do not.
+`orch backup run` also saves the cluster's state, which the manual commands do not.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class Bench:
             "linux": {
                 "cgroupsPath": f"/orch-bench/{program}",
                 "namespaces": [{"type": kind} for kind in ("pid", "mount", "uts", "ipc", "cgroup", "network")],
-                # crun and runc allow the standard devices by themselves.
+                # crun and runc allow the standard devices automatically.
                 "resources": {
                     "pids": {"limit": ours.limits["pids_max"]},
                     "devices": [{"allow": False, "access": "rwm"}],

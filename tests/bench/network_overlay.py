@@ -48,7 +48,7 @@ Variants = dict[str, tuple[str, str, str]]
 
 def main() -> None:
     """Runs the benchmark."""
-    parser = argparse.ArgumentParser(description="Compare the overlay with a VXLAN made by hand.")
+    parser = argparse.ArgumentParser(description="Compare the overlay with a manually created VXLAN.")
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--seconds", type=int, default=1, help="duration of each transfer")
     options = parser.parse_args()

@@ -23,7 +23,7 @@ async def turns_that_lose_a_cancellation(run: Callable[[], Coroutine[Any, Any, o
     for turn in range(turns):
         task = asyncio.create_task(run())
         await pass_turns(turn)
-        assert task.cancel(), f"it ended by itself with {task.result()!r}"
+        assert task.cancel(), f"it ended on its own with {task.result()!r}"
         await asyncio.wait([task], timeout=1e-6)
         if not task.cancelled():
             lost.append(turn)

@@ -317,7 +317,7 @@ if strips !passed_on
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
   http-request add-header X-Forwarded-Prefix %[{route_entry.field("prefix_to_strip")}] if strips
   {sticky.ON_RESPONSE}
-  # Their clients reconnect by themselves. A stream that answers a POST has an end, and could not be resumed.
+  # Their clients reconnect automatically. A stream that answers a POST has an end, and could not be resumed.
   http-response set-var-fmt(txn.stream) %b/%s \
 if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-stream }}
   http-response track-sc2 var(txn.stream) table {STREAMS_TABLE} if {{ var(txn.stream) -m found }}

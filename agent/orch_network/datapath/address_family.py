@@ -96,7 +96,7 @@ class FamilyState:
         try:
             self._nftables.commit(batch)
         except KernelError:
-            # The table was edited by hand, so the delta does not apply. Fall back to a full comparison.
+            # The table was edited manually, so the delta does not apply. Fall back to a full comparison.
             self.repair_table()
 
     def change_routes(self, removed: Collection[bytes], added: Mapping[bytes, bytes]) -> None:

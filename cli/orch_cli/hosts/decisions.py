@@ -58,7 +58,7 @@ def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
         yield Refusal(f"it has orch {facts.installed}, which is newer than {version}", "use that version of orch")
     if not _is_supported(facts) and not facts.installed:
         name = f"{facts.distribution} {facts.release}".strip() or "an unknown system"
-        yield Refusal(f"it runs {name}", "use Debian 12, Ubuntu 22.04 or later, or install orch there by hand")
+        yield Refusal(f"it runs {name}", "use Debian 12, Ubuntu 22.04 or later, or install orch there manually")
     if not facts.has_systemd:
         yield Refusal("it does not run systemd", "run deploy/install.sh --no-start there, and start orchd yourself")
     if facts.free_bytes is not None and facts.free_bytes < _INSTALLATION_BYTES:

@@ -119,7 +119,7 @@ class _Tunnel:
                 self._on_notice(Notice(error.what, error.why))
 
     async def close(self) -> None:
-        """Ends ssh. It exits by itself once gRPC has closed the connection, unless it is stuck or still logging in."""
+        """Ends ssh. It exits on its own once gRPC has closed the connection, unless it is stuck or still logging in."""
         if self._ssh is not None:
             await exits_within(self._ssh, _PATIENCE_S)
             with suppress(ProcessLookupError):

@@ -29,7 +29,7 @@ _REPORTED_SERVICES: Final = 10
 _SUCCESSFUL: Final = {ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION}
 #: The states in which waiting longer changes nothing.
 _FINAL: Final = {*_SUCCESSFUL, *STALLED}
-#: The states that may end by themselves at any moment, which get `SETTLE_S` to do so.
+#: The states that may end on their own at any moment, which get `SETTLE_S` to do so.
 _STUCK: Final = {ServiceConvergence.UNPLACED, ServiceConvergence.UNREACHABLE}
 
 

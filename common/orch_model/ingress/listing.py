@@ -66,7 +66,7 @@ class ServiceRoute:
     def summary(self) -> str:
         """The target and the keys of the options, such as ``port 8080 (passwords, sticky)``."""
         options = self.options
-        # By itself, "public" would seem to describe the host.
+        # Alone, "public" would seem to describe the host.
         labels = {"protocol": "".join(options.get("protocol", ())), "public": "public paths"}
         words = [labels.get(key, key) for key in options if key != "certificate"]
         return f"{self.target} ({', '.join(words)})" if words else self.target

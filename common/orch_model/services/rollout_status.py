@@ -223,7 +223,7 @@ def _is_watched_longer(service: Service) -> bool:
 
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:
-    """Returns the latest task that has ended by itself."""
+    """Returns the latest task that has ended on its own."""
     exited = (task for task in tasks if task.status.state in EXIT_STATES)
     return max(exited, key=lambda task: (task.status.timestamp_unix_ms, task.restart_count), default=None)
 

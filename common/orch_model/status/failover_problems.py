@@ -1,4 +1,4 @@
-"""Finds the volumes that have failed over, and those with ``failover`` that orch does not switch by itself."""
+"""Finds the volumes that have failed over, and those with ``failover`` that orch does not switch automatically."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
                 Severity.WARNING,
                 "volume",
                 trouble.volume,
-                "would not fail over by itself",
+                "would not fail over automatically",
                 trouble.why,
                 f"It needs three managers, and a working orchd on {node}. Look for `lease.` in its log.",
                 "orch node ls",
@@ -70,7 +70,7 @@ def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _advice_after_failover(snapshot: Snapshot, volume: str) -> str:
-    ending = "This notice ends by itself."
+    ending = "This notice ends on its own."
     copies = (copy for copy in snapshot.info.unusable_copies if copy.volume == volume)
     nodes = sorted(snapshot.node_name(copy.node_id) for copy in copies if copy.state == VOLUME_COPY_STATE_DIVERGED)
     return f"Those writes may be in the diverged copy on {' or '.join(nodes)}. {ending}" if nodes else ending

@@ -88,7 +88,7 @@ def examined_reason(snapshot: Snapshot, service: Service, route: FailingRoute, s
 
 
 def absent_dependency(snapshot: Snapshot, service: Service, symptom: str) -> Reason | None:
-    """Words a required dependency that is scaled to 0 or was removed. Neither is a problem by itself."""
+    """Words a required dependency that is scaled to 0 or was removed. Neither is a problem in itself."""
     stack = snapshot.stack_name(service)
     if not stack:
         return None

@@ -479,12 +479,12 @@ class _Check:
             "dependency",
             "is waiting for a dependency",
             f"it {service.wait.message}",
-            "It starts by itself when the dependency is ready.",
+            "It starts automatically when the dependency is ready.",
             since_unix_ms=service.wait.since_unix_ms,
         )
         runs_once = is_job(service) and not is_scheduled(service)
         if has_fallback(service) and not runs_once:
-            advice = "The stable revision stays in use. The update starts by itself when the dependency is ready."
+            advice = "The stable revision stays in use. The update starts automatically when the dependency is ready."
             finding = replace(finding, summary="has an update that waits for a dependency", advice=advice)
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))

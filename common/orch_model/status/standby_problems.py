@@ -58,7 +58,9 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
     is_leased = any(each.copy.is_leased for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
     if is_leased and all(each.volume != volume for each in snapshot.info.failover_troubles):
         delay_s = (defaults.LEASE_MS + defaults.LEASE_MARGIN_MS) // 1000
-        text = f"Wait. The volume fails over by itself {delay_s} s after {node} fell silent, unless that node returns."
+        text = (
+            f"Wait. The volume fails over automatically {delay_s} s after {node} fell silent, unless that node returns."
+        )
         return OutageAdvice(text, "orch volume ls")
     failover = f"orch volume failover {quote(volume)}"
     text = f"{bring_back} Or go on from the standby with `{failover}`, which says what would be lost."

@@ -96,7 +96,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The manager at {{ $labels.instance }} has a client certificate for etcd that expires in {{ $value | humanizeDuration }}"
-          action: "Replace the certificate and key files on that host. The manager reads them again by itself."
+          action: "Replace the certificate and key files on that host. The manager reads them again automatically."
   - name: orch-services
     rules:
       - alert: OrchServiceBelowDesired

@@ -81,4 +81,4 @@ tests:
           - exp_labels: {severity: ticket, instance: m1}
             exp_annotations:
               summary: "The manager at m1 has a client certificate for etcd that expires in 3d 0h 0m 0s"
-              action: "Replace the certificate and key files on that host. The manager reads them again by itself."
+              action: "Replace the certificate and key files on that host. The manager reads them again automatically."

@@ -103,5 +103,7 @@ def _security(info: DatastoreInfo, now_ms: int) -> Iterator[DatastoreFinding]:
     if info.certificate_expiry_unix_ms and left_ms < defaults.DATASTORE_CERTIFICATE_WARNING_MS:
         days = math.ceil(left_ms / _DAY_MS)
         when = "has expired" if left_ms <= 0 else f"expires within {counted(days, 'day')}"
-        advice = "replace the certificate and key files on the manager's host; the manager reads them again by itself"
+        advice = (
+            "replace the certificate and key files on the manager's host; the manager reads them again automatically"
+        )
         yield DatastoreFinding(subject="certificate", what=f"the client certificate for etcd {when}", advice=advice)

@@ -93,7 +93,7 @@ class Leases:
             self.prompt(node_id)
 
     def offer(self, copy: VolumeCopy) -> None:
-        """Prompts the node of a copy that `has_failover`, and has no lease. A node that has one asks by itself."""
+        """Prompts the node of a copy that `has_failover`, and has no lease. A node that has one asks on its own."""
         if not copy.is_leased and self._is_granting(self._store) and self._has_lasting_quorum():
             self.prompt(copy.node_id)
 

@@ -1,6 +1,6 @@
 """Decides which problems to announce and to clear, and when. No I/O.
 
-One failure causes many problems, and some pass by themselves. A message for each would soon be ignored. So a problem
+One failure causes many problems, and some pass on their own. A message for each would soon be ignored. So a problem
 must last before it is announced, and stay away before it is cleared. Its consequences share its message. Once one
 problem is due, those that soon would be join its message, and the same goes for clearing.
 """

@@ -97,7 +97,7 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
         if dependency.required and other.wait.reason in (WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE):
             return other.wait
         unmet = unmet_condition(dependency, other, slots)
-        # An optional dependency is waited for only while it may still come up by itself.
+        # An optional dependency is waited for only while it may still come up on its own.
         may_come_up = not held and not slots.failed
         if unmet and (dependency.required or may_come_up):
             return unmet
@@ -146,7 +146,7 @@ def _is_unproven_addition(other: Service, job: Service) -> bool:
 
 
 def _held_rollout(other: Service, service: Service) -> Wait | None:
-    """Returns a wait for a dependency whose rollout goes no further by itself."""
+    """Returns a wait for a dependency whose rollout goes no further on its own."""
     name = other.spec.annotations.name
     state = other.update_status.state
     if service.wait.accepts_stable:

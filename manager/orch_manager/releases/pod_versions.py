@@ -142,7 +142,7 @@ def _is_in_version(spec: ServiceSpec, service: Service, number: int, *, may_adju
 
 
 def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list[Member]:
-    """Returns the other members that return with a service which is rolled back by hand.
+    """Returns the other members that return with a service which is rolled back manually.
 
     Raises:
         FailedPrecondition: one of them no longer has the revision that ran beside the restored one.

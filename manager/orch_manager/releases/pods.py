@@ -70,7 +70,7 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
     for member in members:
         target = sidecar_target(member.previous.spec.task)
         if target and not keeps_sidecar_target(member) and has_fallback(member):
-            return f"a return to the pod of {target} must be admitted, so roll back by hand"
+            return f"a return to the pod of {target} must be admitted, so roll back manually"
         if is_pod_release(members[0]) and is_pod_release(member) and keeps_sidecar_target(member):
             was_in_stable_pod = pod_version(member.previous) == pod_version(members[0].previous)
             if was_in_stable_pod and not has_fallback(member):

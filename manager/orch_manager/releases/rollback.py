@@ -1,4 +1,4 @@
-"""Returns a service to its previous revision, by hand or as the failure action of a rollout.
+"""Returns a service to its previous revision, manually or as the failure action of a rollout.
 
 A rollback is a rollout with the settings of ``rollback_config``. It waits for no dependency, stops at no canary, and
 keeps the replica count. Slots that still run the restored revision keep their tasks.
@@ -33,7 +33,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
-    """Returns the spec that a rollback by hand restores. The replica count is kept unless it is the only difference.
+    """Returns the spec that a manual rollback restores. The replica count is kept unless it is the only difference.
 
     Raises:
         FailedPrecondition: no earlier revision has succeeded, or this would undo a rollback and `force` is not set.

@@ -27,7 +27,7 @@ volumes:
 """
 
 
-def read_by_hand(target: Path, key: str) -> str:
+def read_manually(target: Path, key: str) -> str:
     """Runs the commands of the reference."""
     (target.parent / "recovery.key").write_text(key)
     script = REFERENCE.read_text().rpartition("```sh")[2].partition("```")[0]
@@ -65,7 +65,7 @@ def test_from_the_label_to_the_files(clean: Playground, docker: DockerCli, tmp_p
         orch("backup", "run")
         assert "intact" in orch("backup", "check", "shop_data").stdout
         assert "backup" not in orch("status", ok=False).stdout
-        assert read_by_hand(target, key) == "order\n"
+        assert read_manually(target, key) == "order\n"
     finally:
         orch("stack", "rm", "shop")
         orch("volume", "rm", "-f", "shop_data", "shop_logs-1")

@@ -1,4 +1,4 @@
-"""Clients write on both sides of partitions while a volume fails over by itself."""
+"""Clients write on both sides of partitions while a volume fails over automatically."""
 
 from __future__ import annotations
 

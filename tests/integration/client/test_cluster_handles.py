@@ -123,7 +123,7 @@ def test_the_calls_of_a_closed_client_fail_with_an_orch_error(tmp_path: Path) ->
 
 
 def test_following_events_and_the_audit_log_ends_at_the_time_limit(tmp_path: Path) -> None:
-    """Both streams end by themselves, and the audit log leaves out what happened later."""
+    """Both streams end on their own, and the audit log leaves out what happened later."""
 
     async def scenario(client: orch.Client) -> None:
         await client.configs.create("motd", b"good morning")

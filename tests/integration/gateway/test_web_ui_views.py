@@ -119,7 +119,7 @@ def test_volumes_come_from_the_record_first_and_outlast_their_node(tmp_path: Pat
 
 @pytest.mark.slow
 def test_events_are_paged_and_followed(tmp_path: Path) -> None:
-    """The newest events come first if asked for, older ones on demand, and a new failure by itself."""
+    """The newest events come first if asked for, older ones on demand, and a new failure automatically."""
 
     async def scenario(pages: Pages) -> None:
         async with pages.call("events", level=EVENT_LEVEL_FAILURE, service="shop_web", follow=True) as answers:

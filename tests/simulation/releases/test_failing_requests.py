@@ -206,7 +206,7 @@ def test_a_canary_promotes_itself_on_time(route: str) -> None:
 
 
 def test_a_routed_canary_waits_for_requests_and_for_a_pause() -> None:
-    """Nothing polls meanwhile. A pause by hand is not a failure, so the promotion needs no force."""
+    """Nothing polls meanwhile. A manual pause is not a failure, so the promotion needs no force."""
 
     async def scenario(site: Site) -> None:
         await site.release("new", 10)

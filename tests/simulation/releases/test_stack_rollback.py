@@ -83,7 +83,7 @@ def test_the_leader_records_each_outcome() -> None:
 
 
 def test_a_half_new_stack_returns_with_its_secrets() -> None:
-    """The service that rolled back by itself keeps its tasks. A retry changes nothing, and a repeat is refused."""
+    """The service that rolled back automatically keeps its tasks. A retry changes nothing, and a repeat is refused."""
 
     async def scenario() -> None:
         async with deployed(with_worker(with_extras(b"one"), "1")) as cluster:
@@ -234,7 +234,7 @@ def test_a_service_that_stays_without_replicas_does_not_prevent_a_rollback() -> 
 
 
 @pytest.mark.parametrize("later", ["endpoint {routes {host: 'b.example.com' port: 80}}", "idle_after_ms: 3600000"])
-def test_a_change_of_routes_is_undone_by_itself(later: str) -> None:
+def test_a_change_of_routes_is_undone_separately(later: str) -> None:
     """The release before it stays."""
 
     async def scenario() -> None:

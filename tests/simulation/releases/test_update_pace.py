@@ -88,7 +88,7 @@ def test_the_first_batch_is_monitored_before_the_next(mode: str) -> None:
 
 
 @pytest.mark.parametrize("change", ["", LABEL, "update {parallelism: 2}"])
-def test_no_deploy_resumes_what_was_paused_by_hand(change: str) -> None:
+def test_no_deploy_resumes_what_was_paused_manually(change: str) -> None:
     """Neither does Docker's client, which sends each service's spec. The command in the warning does."""
 
     async def scenario() -> None:

@@ -200,7 +200,7 @@ def test_deploys_and_rollbacks_keep_the_count() -> None:
     simulate(scenario, scaled())
 
 
-def test_scaling_by_hand() -> None:
+def test_manual_scaling() -> None:
     """A count within the bounds holds for a calm period, 0 holds for good, and any other is refused."""
 
     async def scenario(cluster: Loaded) -> None:
@@ -238,7 +238,7 @@ def test_a_pod_grows_as_a_whole() -> None:
 
 
 def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
-    """The release before them stays, and the sidecar does not count as scaled by hand."""
+    """The release before them stays, and the sidecar does not count as scaled manually."""
 
     async def scenario(cluster: Loaded) -> None:
         await cluster.deploy(with_sidecar(scaled(REQUESTS, V2)))

@@ -1,4 +1,4 @@
-"""The old node has stopped answering before a volume fails over by itself. See decision 108."""
+"""The old node has stopped answering before a volume fails over automatically. See decision 108."""
 
 from __future__ import annotations
 

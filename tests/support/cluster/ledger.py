@@ -94,7 +94,7 @@ def listed_copies(playground: Playground) -> list[LocalVolume]:
 
 
 def wait_for_lease(playground: Playground, limit_s: float = 90) -> int:
-    """Waits until the volume would fail over by itself, and returns the number of its node."""
+    """Waits until the volume would fail over automatically, and returns the number of its node."""
     wait_for_standby(playground, VOLUME, limit_s)
     (copy,) = wait_for(lambda: [each for each in listed_copies(playground) if each.is_leased], "a lease", limit_s)
     return playground.node_layout(copy.node_hostname).number

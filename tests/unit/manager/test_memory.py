@@ -1,4 +1,4 @@
-"""The manager frees old cycles, although the collector never runs a full collection by itself."""
+"""The manager frees old cycles, although the collector never runs a full collection automatically."""
 
 import subprocess
 import sys

@@ -167,7 +167,7 @@ def test_a_forwarded_call_is_authorized_as_its_original_caller(tmp_path: Path) -
     async def scenario(harness: AuthorizationHarness) -> None:
         path = "/orch.v1.Control/ApplyStack"
         assert await harness.status_of(Callers.MANAGER, path) == "PERMISSION_DENIED", (
-            "a manager deploys nothing by itself"
+            "a manager deploys nothing on its own"
         )
         assert await harness.status_of(Callers.MANAGER, path, metadata=forwarded_metadata()) == "PERMISSION_DENIED"
         assert await harness.status_of(Callers.MANAGER, path, metadata=LOCAL.to_metadata()) == "OK"

@@ -62,7 +62,7 @@ def replace_source_ports(family: Family, spare: range) -> list[Rule]:
 
 
 def drop_forbidden_source_ports(family: Family) -> list[Rule]:
-    """Returns the rules that run after masquerading, which may pick a forbidden port by itself.
+    """Returns the rules that run after masquerading, which may pick a forbidden port on its own.
 
     The kernel stores no flow whose first packet is dropped.
     """

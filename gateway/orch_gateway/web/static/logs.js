@@ -71,7 +71,7 @@ export function Logs({ target, isStack }) {
       if (row) box.current.scrollTop += row.getBoundingClientRect().top - box.current.getBoundingClientRect().top;
     });
   }
-  // The box is laid out from the bottom, so it stays there by itself and `scrollTop` is negative further up.
+  // The box is laid out from the bottom, so it stays there on its own and `scrollTop` is negative further up.
   const onScroll = (event) => setFrozen(event.target.scrollTop < -1 ? lines : null);
 
   return html`<div class="logs">

@@ -1,4 +1,4 @@
-// The web UI's one WebSocket, which carries all its calls. It reconnects by itself.
+// The web UI's one WebSocket, which carries all its calls. It reconnects automatically.
 import { SignedOut, openSocket } from "./session.js";
 import { signal, useEffect, useState } from "./vendor/preact.js";
 

@@ -59,7 +59,7 @@ class _Leaving(NamedTuple):
     """A live task that is shut down in this round."""
 
     task: Task
-    #: Why it must leave its node. Empty if it has exited by itself.
+    #: Why it must leave its node. Empty if it has exited on its own.
     eviction: str
 
 

@@ -283,7 +283,7 @@ class Affinities:
         return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if each.reason]
 
     def is_temporary(self, task: Task, affinity: Affinity) -> bool:
-        """Returns whether the wait may end by itself, because a move, an import or a stopping task finishes."""
+        """Returns whether the wait may end on its own, because a move, an import or a stopping task finishes."""
         if self.held or self._awaits_predecessor(task):
             return True
         leaving = self._nodes.volumes.leaving

@@ -141,7 +141,7 @@ def test_leaving_without_etcd_says_what_remains(bare: Playground) -> None:
 
 
 def test_managers_come_and_go(bare: Playground, tmp_path: Path) -> None:
-    """A manager without its certificate says so and continues by itself. Those who leave take no state with them."""
+    """A manager without its certificate says so and continues automatically. Those who leave take no state with them."""
     spec = etcd.datastore_spec(bare.layout)
     cert_file = Path(shutil.copy(spec.cert_file, tmp_path))
     init(bare, "--datastore-certfile", str(cert_file))
@@ -303,7 +303,7 @@ def test_a_killed_manager_needs_the_current_unlock_key(bare: Playground) -> None
 
 
 def test_a_locked_cluster_is_restored_without_its_key_on_the_disk(bare: Playground, tmp_path: Path) -> None:
-    """The restored manager starts by itself once, and needs the backup's unlock key from then on."""
+    """The restored manager starts automatically once, and needs the backup's unlock key from then on."""
     init(bare)
     bare.orch("config", "create", "kept", "-", stdin="x")
     key = max(bare.orch("cluster", "lock").stdout.split(), key=len)

@@ -42,7 +42,7 @@ def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: 
             process = before[task.id]
             assert process is not None
             process.kill()
-        wait_for(lambda: "task.replaced_offline" in clean.log_tail(400), "the node to act by itself", 50)
+        wait_for(lambda: "task.replaced_offline" in clean.log_tail(400), "the node to act on its own", 50)
         kept = before[second.id]
         assert kept is not None
         assert kept.is_alive()

@@ -74,7 +74,7 @@ def test_a_host_cannot_pose_as_another_node(pair: Playground, tmp_path: Path) ->
     assert "was a node before" in add("liar", before={"version": VERSION}, after={"node_id": "node-2"})
     assert "orch.ssh" not in pair.orch("node", "inspect", "node-2").stdout
 
-    # The real host returns by hand while the liar pretends to join.
+    # The real host is joined manually while the liar pretends to join.
     token = pair.orch("cluster", "token", "--quiet", "worker").stdout.strip()
     orch = f"{Path(sys.executable).with_name('orch')} -H unix://{pair.node_layout(2).manager_socket}"
     join = f"{orch} cluster join --token {token} {pair.node.address}:2377"

@@ -140,7 +140,7 @@ def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp
 
 
 @pytest.mark.timeout(300)
-def test_a_node_without_managers_stops_its_tasks_by_itself(healthy_cluster: Playground, tmp_path: Path) -> None:
+def test_a_node_without_managers_stops_its_tasks_on_its_own(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Tasks get their stop signal even if no leader is reachable."""
     healthy_cluster.deploy("halt", SLEEPERS % tmp_path)
     healthy_cluster.partition("node-5")

@@ -1,4 +1,4 @@
-"""A volume with `failover` comes back by itself, and planned work on the managers does not silence it."""
+"""A volume with `failover` comes back automatically, and planned work on the managers does not silence it."""
 
 from __future__ import annotations
 

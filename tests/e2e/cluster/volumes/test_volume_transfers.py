@@ -146,7 +146,7 @@ def advance(cluster: Playground, step: str, target: int, root: Path, *, log: Pat
 def test_an_interrupted_move_loses_nothing_and_can_be_repeated(
     cluster: Playground, tmp_path: Path, step: str, fault: str
 ) -> None:
-    """The database comes back by itself with every row, and also keeps those that it writes before the repeat."""
+    """The database comes back automatically with every row, and also keeps those that it writes before the repeat."""
     source, root = database(cluster)
     target, log = 5 - source, tmp_path / "log"
     if STEPS.index(step) % 2 == FAULTS.index(fault) % 2:  # half of the moves find a stale copy

@@ -157,7 +157,7 @@ def _has_nothing_to_start(story: Story) -> bool:
     has_failed_start = any(
         step.result.text.endswith("start: failed") and not step.file.is_good for step in story.recent
     )
-    # An earlier version does not start by itself on data that a later one has written.
+    # An earlier version does not start automatically on data that a later one has written.
     has_newer_run = any(each.role == "site" and each.release < story.last.file.release for each in story.started)
     was_interrupted = story.did(ops.Pause) or (has_newer_run and any(step.operation.hurry for step in story.recent))
     has_newer_data = story.shape.volume and story.shape.order == "stop-first" and was_interrupted
@@ -225,7 +225,7 @@ def success_means_done(story: Story) -> Iterator[str]:
 
 
 def goes_as_far_as_asked(story: Story) -> Iterator[str]:
-    """A good release reaches every task, except that a canary or a pause by hand holds it back."""
+    """A good release reaches every task, except that a canary or a manual pause holds it back."""
     step, now = story.last, story.now
     is_unhindered = len(story.recent) == 1 and not (story.may_be_down or step.result.restored or story.shape.canary)
     if step.did(ops.Deploy) and step.file.is_good and is_unhindered and not story.runs(step.file):
@@ -305,7 +305,7 @@ def rollback_restores(story: Story) -> Iterator[str]:
         # The site may have succeeded in a later version of the stack, which failed for another reason.
         allowed = [{release} for release in range(earlier[-1].release, step.file.release)]
         running = {each.task_id: each.release for each in story.now.of("site")}
-        # After a rollback by hand, the predecessor of a renamed site stays until the next deploy.
+        # After a manual rollback, the predecessor of a renamed site stays until the next deploy.
         own = {each.release for each in story.now.of("site") if each.service == story.world.site}
         if (own or set(running.values())) not in allowed:
             yield "the service's last version does not run"

@@ -382,14 +382,14 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         MoveVolume(node=2),
         Deploy(),
     ),
-    "failover-by-hand-with-two-managers": (
+    "manual-failover-with-two-managers": (
         Shape(replicas=1, order="stop-first", volume=True, standby=True, failover=True),
         Deploy(),
         RemoveNode(node=2),
         Partition(120, FailOver()),
     ),
     "rollback-of-a-routed-site-without-replicas": (Shape(route=True), Deploy(), Deploy(), Scale(0), RollBackStack()),
-    "predecessor-outlasts-a-rollback-by-hand": (
+    "predecessor-outlasts-a-manual-rollback": (
         Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
         Deploy(),
         Deploy(migration="fails late", rename=True),

@@ -49,7 +49,7 @@ class Shape(Data):
     volume: bool = False
     #: The volumes have a standby.
     standby: bool = False
-    #: They also fail over by themselves.
+    #: They also fail over automatically.
     failover: bool = False
     secret: bool = False
     #: A sidecar shares the site's network. If the site has a volume, the sidecar has one too.

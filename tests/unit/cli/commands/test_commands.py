@@ -302,7 +302,7 @@ class RollsItselfBack(FakeControl):
 def test_a_rollback_is_advised_only_if_it_would_change_something(
     tmp_path: Path, left: tuple[control.ObjectChange, ...]
 ) -> None:
-    """The services may have returned by themselves."""
+    """The services may have returned automatically."""
     fake = RollsItselfBack(on_apply=all_run)
     fake.left = left
     result = run(tmp_path, fake, "deploy", "FILE")

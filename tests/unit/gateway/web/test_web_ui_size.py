@@ -14,7 +14,7 @@ REFERENCE = re.compile(r'(?:href=|src=|from |import )"([\w./-]+\.(?:js|css))"')
 
 
 def test_the_first_view_loads_under_80_kb() -> None:
-    """Each file is compressed by itself, as it is served."""
+    """Each file is compressed separately, as it is served."""
     sizes = {}
     pending = [STATIC / "index.html"]
     while pending:

@@ -106,7 +106,7 @@ def test_a_consequence_follows_its_cause_and_gets_no_message_of_its_own() -> Non
     assert "Resolved: service db (was: waits)" in time.sent[-1].body
 
 
-def test_a_consequence_that_outlasts_its_cause_is_announced_by_itself() -> None:
+def test_a_consequence_that_outlasts_its_cause_is_announced_separately() -> None:
     time = Timeline()
     time.lasts(100, NODE, DB)
     assert time.lasts(1000, replace(DB, caused_by="")) == ["resolved: node node-2", "db waits"]

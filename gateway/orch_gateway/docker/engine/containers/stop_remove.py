@@ -108,7 +108,7 @@ async def remove_container(request: ApiRequest) -> web.Response:
         if not request.flag("force"):
             raise ApiError(409, f"cannot remove {task_name(task)}: it is running; stop it first or use --force")
         await _end(backend, task, backend.client.tasks.kill(task.id))
-    # The node deletes the files by itself. Only a manager can record that the entry is unwanted too.
+    # The node deletes the files automatically. Only a manager can record that the entry is unwanted too.
     if backend.is_manager:
         with suppress(NotFound):
             await backend.client.tasks.remove_container(task.id)
@@ -128,7 +128,7 @@ async def _stop(request: ApiRequest, task: Task) -> None:
 
 
 async def _end(backend: Backend, task: Task, ending: Awaitable[object]) -> None:
-    """Awaits a call that ends a container. It is not an error if the container exits by itself first."""
+    """Awaits a call that ends a container. It is not an error if the container exits on its own first."""
     try:
         await ending
     except (FailedPrecondition, NotFound):
