@@ -66,7 +66,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "start": Subcommand("stack.manage:START", "Start what `orch stack stop` has stopped"),
             "config": Subcommand("stack.config:CONFIG", "Print the merged stack file, or Kubernetes manifests"),
             "inspect": Subcommand("inspect:STACK", "Show details of stacks"),
-            "history": Subcommand("stack.releases:HISTORY", "List the versions of a stack and their outcomes"),
+            "history": Subcommand("stack.releases:HISTORY", "List the versions of a stack and their status"),
             "diff": Subcommand("stack.releases:DIFF", "Compare two versions of a stack, or one with what runs"),
             "rollback": Subcommand("stack.deploy:ROLLBACK", "Return a stack to an earlier version"),
             "promote": Subcommand("service:PROMOTE_STACK", "Promote the canaries of all its services"),

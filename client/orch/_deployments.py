@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_model.services.revisions import is_waiting
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, ApplyStackResponse, Grant, ObjectChange
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import NotFound
 
@@ -128,5 +128,5 @@ def latest_deployment(stack: Stack) -> Deployment:
         version.deployed_at_unix_ms,
         last_good_version=version.atomic.fallback_version,
         restored_version=version.restored_version,
-        is_atomic=version.HasField("atomic") and version.outcome != RELEASE_OUTCOME_SUCCEEDED,
+        is_atomic=version.HasField("atomic") and version.phase != ROLLOUT_PHASE_SUCCEEDED,
     )

@@ -186,46 +186,46 @@ MOVE_STATE_ARRIVING: MoveState.ValueType  # 3
 MOVE_STATE_ABANDONED: MoveState.ValueType  # 4
 Global___MoveState: _TypeAlias = MoveState  # noqa: Y015
 
-class _ReleaseOutcome:
+class _RolloutPhase:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ReleaseOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReleaseOutcome.ValueType], _builtins.type):
+class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutPhase.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
-    RELEASE_OUTCOME_IN_PROGRESS: _ReleaseOutcome.ValueType  # 0
-    RELEASE_OUTCOME_MONITORED: _ReleaseOutcome.ValueType  # 1
+    ROLLOUT_PHASE_IN_PROGRESS: _RolloutPhase.ValueType  # 0
+    ROLLOUT_PHASE_MONITORED: _RolloutPhase.ValueType  # 1
     """All new tasks have lasted, but an update has not ended, for example because an old task is still stopping."""
-    RELEASE_OUTCOME_SUCCEEDED: _ReleaseOutcome.ValueType  # 2
-    RELEASE_OUTCOME_FAILED: _ReleaseOutcome.ValueType  # 3
+    ROLLOUT_PHASE_SUCCEEDED: _RolloutPhase.ValueType  # 2
+    ROLLOUT_PHASE_FAILED: _RolloutPhase.ValueType  # 3
     """Tasks have failed or have missed the progress deadline. It can still succeed later."""
-    RELEASE_OUTCOME_PAUSED: _ReleaseOutcome.ValueType  # 4
-    RELEASE_OUTCOME_ROLLED_BACK: _ReleaseOutcome.ValueType  # 5
+    ROLLOUT_PHASE_PAUSED: _RolloutPhase.ValueType  # 4
+    ROLLOUT_PHASE_ROLLED_BACK: _RolloutPhase.ValueType  # 5
     """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
-    RELEASE_OUTCOME_SUPERSEDED: _ReleaseOutcome.ValueType  # 6
+    ROLLOUT_PHASE_SUPERSEDED: _RolloutPhase.ValueType  # 6
     """Stacks only: the next version came while this one was in progress."""
-    RELEASE_OUTCOME_CANARY: _ReleaseOutcome.ValueType  # 450
+    ROLLOUT_PHASE_CANARY: _RolloutPhase.ValueType  # 450
     """Canaries wait to be promoted."""
 
-class ReleaseOutcome(_ReleaseOutcome, metaclass=_ReleaseOutcomeEnumTypeWrapper):
+class RolloutPhase(_RolloutPhase, metaclass=_RolloutPhaseEnumTypeWrapper):
     """---- stacks ----------------------------------------------------------------------------------------
 
     How a change to a service, or a version of a stack, has fared. The leader records it.
     """
 
-RELEASE_OUTCOME_IN_PROGRESS: ReleaseOutcome.ValueType  # 0
-RELEASE_OUTCOME_MONITORED: ReleaseOutcome.ValueType  # 1
+ROLLOUT_PHASE_IN_PROGRESS: RolloutPhase.ValueType  # 0
+ROLLOUT_PHASE_MONITORED: RolloutPhase.ValueType  # 1
 """All new tasks have lasted, but an update has not ended, for example because an old task is still stopping."""
-RELEASE_OUTCOME_SUCCEEDED: ReleaseOutcome.ValueType  # 2
-RELEASE_OUTCOME_FAILED: ReleaseOutcome.ValueType  # 3
+ROLLOUT_PHASE_SUCCEEDED: RolloutPhase.ValueType  # 2
+ROLLOUT_PHASE_FAILED: RolloutPhase.ValueType  # 3
 """Tasks have failed or have missed the progress deadline. It can still succeed later."""
-RELEASE_OUTCOME_PAUSED: ReleaseOutcome.ValueType  # 4
-RELEASE_OUTCOME_ROLLED_BACK: ReleaseOutcome.ValueType  # 5
+ROLLOUT_PHASE_PAUSED: RolloutPhase.ValueType  # 4
+ROLLOUT_PHASE_ROLLED_BACK: RolloutPhase.ValueType  # 5
 """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
-RELEASE_OUTCOME_SUPERSEDED: ReleaseOutcome.ValueType  # 6
+ROLLOUT_PHASE_SUPERSEDED: RolloutPhase.ValueType  # 6
 """Stacks only: the next version came while this one was in progress."""
-RELEASE_OUTCOME_CANARY: ReleaseOutcome.ValueType  # 450
+ROLLOUT_PHASE_CANARY: RolloutPhase.ValueType  # 450
 """Canaries wait to be promoted."""
-Global___ReleaseOutcome: _TypeAlias = ReleaseOutcome  # noqa: Y015
+Global___RolloutPhase: _TypeAlias = RolloutPhase  # noqa: Y015
 
 class _Cause:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -1286,7 +1286,7 @@ class Service(_message.Message):
     ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
+    ROLLOUT_PHASE_FIELD_NUMBER: _builtins.int
     TRIAL_FIELD_NUMBER: _builtins.int
     SCALED_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
@@ -1326,7 +1326,7 @@ class Service(_message.Message):
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
     deploy_request_id: _builtins.str
     """Jobs only: the ApplyStackRequest.request_id of the last deploy that started a run."""
-    outcome: Global___ReleaseOutcome.ValueType
+    rollout_phase: Global___RolloutPhase.ValueType
     """How the latest change has fared."""
     scaled: _builtins.bool
     """The replica count was set on its own, not as part of a release. A rollback of the stack keeps it."""
@@ -1414,7 +1414,7 @@ class Service(_message.Message):
         rolls_with_pod: _builtins.bool = ...,
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
-        outcome: Global___ReleaseOutcome.ValueType = ...,
+        rollout_phase: Global___RolloutPhase.ValueType = ...,
         trial: Global___Trial | None = ...,
         scaled: _builtins.bool = ...,
         certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
@@ -1433,7 +1433,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "ended_guards", b"ended_guards", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "ended_guards", b"ended_guards", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1545,14 +1545,14 @@ class Revision(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
     STAYS_STOPPED_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     spec_version: _builtins.int
     """What its tasks record. Revisions that can take over each other's tasks share it."""
-    outcome: Global___ReleaseOutcome.ValueType
+    phase: Global___RolloutPhase.ValueType
     """SUCCEEDED, or SUPERSEDED for a new revision that was given up. Only the first can be restored."""
     stays_stopped: _builtins.bool
     """`orch stack start` found a new revision, and this revision has had no task since."""
@@ -1572,14 +1572,14 @@ class Revision(_message.Message):
         number: _builtins.int = ...,
         spec_version: _builtins.int = ...,
         spec: _specs_pb2.ServiceSpec | None = ...,
-        outcome: Global___ReleaseOutcome.ValueType = ...,
+        phase: Global___RolloutPhase.ValueType = ...,
         lost_slots: _abc.Iterable[_builtins.str] | None = ...,
         stays_stopped: _builtins.bool = ...,
         has_completed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "spec", b"spec", "spec_version", b"spec_version", "stays_stopped", b"stays_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "phase", b"phase", "spec", b"spec", "spec_version", b"spec_version", "stays_stopped", b"stays_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2049,7 +2049,7 @@ Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
 
 @_typing.final
 class Trial(_message.Message):
-    """How the leader judges the latest change to a service. The result is `Service.outcome`."""
+    """How the leader judges the latest change to a service. The result is `Service.rollout_phase`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2179,7 +2179,7 @@ class StackVersion(_message.Message):
     AUTHOR_FIELD_NUMBER: _builtins.int
     DEPLOYED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
     SECRET_IDS_FIELD_NUMBER: _builtins.int
     CONFIG_IDS_FIELD_NUMBER: _builtins.int
     RESTORED_VERSION_FIELD_NUMBER: _builtins.int
@@ -2195,7 +2195,7 @@ class StackVersion(_message.Message):
     author: _builtins.str
     deployed_at_unix_ms: _builtins.int
     message: _builtins.str
-    outcome: Global___ReleaseOutcome.ValueType
+    phase: Global___RolloutPhase.ValueType
     restored_version: _builtins.int
     """Rollbacks only: the version that was restored, and the ApplyStackRequest.request_id."""
     request_id: _builtins.str
@@ -2230,7 +2230,7 @@ class StackVersion(_message.Message):
         author: _builtins.str = ...,
         deployed_at_unix_ms: _builtins.int = ...,
         message: _builtins.str = ...,
-        outcome: Global___ReleaseOutcome.ValueType = ...,
+        phase: Global___RolloutPhase.ValueType = ...,
         secret_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         config_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         restored_version: _builtins.int = ...,
@@ -2243,7 +2243,7 @@ class StackVersion(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,9 +11,9 @@ from orch_cli.output.listing import Column, Listing, truncated_to
 from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
 from orch_proto.objects_pb2 import (
-    RELEASE_OUTCOME_IN_PROGRESS,
-    RELEASE_OUTCOME_MONITORED,
-    ReleaseOutcome,
+    ROLLOUT_PHASE_IN_PROGRESS,
+    ROLLOUT_PHASE_MONITORED,
+    RolloutPhase,
     StackVersion,
 )
 
@@ -23,11 +23,11 @@ class _Release(NamedTuple):
     previous: StackVersion
 
 
-def _outcome(release: _Release) -> str:
-    outcome = release.version.outcome
-    if outcome == RELEASE_OUTCOME_MONITORED:
-        outcome = RELEASE_OUTCOME_IN_PROGRESS
-    return enum_word(ReleaseOutcome, outcome).replace("_", " ")
+def _status(release: _Release) -> str:
+    phase = release.version.phase
+    if phase == ROLLOUT_PHASE_MONITORED:
+        phase = ROLLOUT_PHASE_IN_PROGRESS
+    return enum_word(RolloutPhase, phase).replace("_", " ")
 
 
 def _changed_images_first(release: _Release) -> str:
@@ -40,7 +40,7 @@ HISTORY: Final = Listing[_Release](
         Column("Version", "VERSION", lambda each: str(each.version.number)),
         Column("Deployed", "DEPLOYED", lambda each: format_ago(each.version.deployed_at_unix_ms)),
         Column("Author", "AUTHOR", lambda each: each.version.author),
-        Column("Outcome", "OUTCOME", _outcome),
+        Column("Status", "STATUS", _status),
         Column("Images", "IMAGES", _changed_images_first, shorten=truncated_to(80)),
         Column("Message", "MESSAGE", lambda each: each.version.message),
     ),

@@ -28,7 +28,7 @@ from orch_model.services.releases import is_paused_by_failure
 from orch_model.services.revisions import has_fallback
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_FAILED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
 from orch_rpc.errors import (
@@ -267,6 +267,6 @@ class Containers:
 def _release_advice(service: Service) -> str:
     """Only a release that has failed is worth undoing for the sake of a container."""
     name = service.spec.annotations.name
-    if service.outcome == RELEASE_OUTCOME_FAILED or is_paused_by_failure(service):
+    if service.rollout_phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
         return f"for the stable version, first run: orch service rollback {name}"
     return f"to see how far its release has come, run: orch explain {name}"

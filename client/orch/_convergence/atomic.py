@@ -11,7 +11,7 @@ from typing import Final
 
 from orch._convergence.progress import ServiceConvergence, without_tasks
 from orch._convergence.wait import Outcome, Progress
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, AtomicRelease, ReleaseFailure, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, AtomicRelease, ReleaseFailure, Stack
 from orch_rpc.errors import Unavailable
 
 POLL_S: Final = 1.0
@@ -62,7 +62,7 @@ async def follow_atomic(
         is_replaced = stack.current.number != number
         if is_replaced and stack.current.restored_version:
             progress = replace(progress, outcome=Outcome.ROLLED_BACK)
-        is_decided = is_replaced or stack.current.outcome == RELEASE_OUTCOME_SUCCEEDED
+        is_decided = is_replaced or stack.current.phase == ROLLOUT_PHASE_SUCCEEDED
         if is_decided or progress.outcome is Outcome.CONVERGED or time.monotonic() >= end_s:
             yield progress
             return

@@ -24,7 +24,7 @@ from orch_model.services.task_counts import is_on_node
 from orch_model.services.vacancies import is_current
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_MONITORED, ROLLOUT_PHASE_SUCCEEDED, Service, Task
 from orch_proto.types_pb2 import (
     TASK_STATE_REMOVE,
     TASK_STATE_RUNNING,
@@ -110,7 +110,7 @@ class ScaleGoal(Goal):
         if not is_held or is_job(stored):
             return super()._view(stored, tasks)
         service = without_new_revision(stored)
-        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored status is about the new revision
+        service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # the stored status is about the new revision
         if has_canary(stored):
             _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
             if are_additional:
@@ -164,7 +164,7 @@ class DrainGoal(Goal):
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         """Returns a service without what a drain does not wait for: updates, dependencies and the end of a job."""
         service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
-        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # whatever has become of its last change
+        service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # whatever has become of its last change
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.stopped_since_unix_ms = stored.stopped_since_unix_ms
         service.spec.ClearField("depends_on")
@@ -243,9 +243,9 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
 
 def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) -> bool:
     """Returns whether the leader will remove the retiring services of a stack without further help."""
-    outcomes = {service.outcome for service in state.services.values() if is_in_release(service)}
+    phases = {service.rollout_phase for service in state.services.values() if is_in_release(service)}
     has_converged = all(each.status is ServiceConvergence.CONVERGED for each in awaited)
-    return has_converged and outcomes <= {RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED}
+    return has_converged and phases <= {ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED}
 
 
 def _refills_slots(service: Service) -> bool:

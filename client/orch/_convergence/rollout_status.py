@@ -30,7 +30,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Service, Task
 
-_WORKED: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED)
+_WORKED: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORED)
 #: The states that come from counting tasks. The others already repeat what the leader has stored.
 _COUNTED: Final = (
     ServiceConvergence.CONVERGED,
@@ -113,16 +113,16 @@ class RolloutStatusReader:
 
     def _rollout_status(self, evidence: Evidence) -> RolloutStatus:
         service = evidence.service
-        if service.outcome not in _WORKED and not is_standalone(service):  # a container has no trial
-            return RolloutStatus(service.outcome, service.trial.cause, service.trial.task_id)
+        if service.rollout_phase not in _WORKED and not is_standalone(service):  # a container has no trial
+            return RolloutStatus(service.rollout_phase, service.trial.cause, service.trial.task_id)
         # The trial is over, but a drain or a later wait asks whether the service works now. The same rules answer that.
         service = copy.deepcopy(service)
         if service.trial.since_unix_ms < self._since_unix_ms:
             start_trial(service, self._since_unix_ms)
-        service.ClearField("outcome")
+        service.ClearField("rollout_phase")
         status = judge(replace(evidence, service=service))
         # Only a trial has a progress deadline. A drain may take longer than that to stop the old task.
-        return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS) if status.cause == objects.CAUSE_OVERDUE else status
+        return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS) if status.cause == objects.CAUSE_OVERDUE else status
 
     def _with_crashes(self, progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
         """Records new crashes, which the task history may forget before the wait ends."""
@@ -152,12 +152,12 @@ def _changed_ms(task: Task) -> int:
 
 
 def _with_rollout_status(progress: ServiceProgress, status: RolloutStatus, evidence: Evidence) -> ServiceProgress:
-    if status.outcome == objects.RELEASE_OUTCOME_FAILED:
+    if status.phase == objects.ROLLOUT_PHASE_FAILED:
         return _as_failure(progress, status, evidence)
-    if status.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
+    if status.phase == objects.ROLLOUT_PHASE_IN_PROGRESS:
         return _as_undecided(progress, evidence)
     # The missing tasks have finished their work, or the stack file tolerates their failure.
-    is_complete = status.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and progress.achieved < progress.desired
+    is_complete = status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and progress.achieved < progress.desired
     if is_complete and not any(is_stopping(task) and not evidence.is_down(task.node_id) for task in evidence.tasks):
         return replace(progress, status=ServiceConvergence.CONVERGED, reason="", failing_task="")
     return progress

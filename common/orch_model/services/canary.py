@@ -8,7 +8,7 @@ from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import CAUSE_UNPLACED, RELEASE_OUTCOME_FAILED, Service, Task
+from orch_proto.objects_pb2 import CAUSE_UNPLACED, ROLLOUT_PHASE_FAILED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 
 
@@ -33,7 +33,7 @@ def promotion_refusal(service: Service) -> str:
         return service.update_status.message
     if service.trial.cause == CAUSE_UNPLACED:
         return "no node can run its canary"
-    return "a canary has failed" if service.outcome == RELEASE_OUTCOME_FAILED else ""
+    return "a canary has failed" if service.rollout_phase == ROLLOUT_PHASE_FAILED else ""
 
 
 def is_canary(task: Task, service: Service) -> bool:

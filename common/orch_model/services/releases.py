@@ -10,8 +10,8 @@ from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back, has_fallback, is_waiting
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
-    RELEASE_OUTCOME_MONITORED,
-    RELEASE_OUTCOME_SUCCEEDED,
+    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_SUCCEEDED,
     Service,
     Stack,
     StackVersion,
@@ -29,7 +29,7 @@ ROLLBACK_STATES: Final = (
 )
 #: The fields of a service in which the leader keeps its own records. A change to them is not an update.
 RECORD_FIELDS: Final = (
-    "outcome",
+    "rollout_phase",
     "trial",
     "stable_revision",
     "previous",
@@ -38,7 +38,7 @@ RECORD_FIELDS: Final = (
     "certificates",
     "failing_routes",
 )
-_RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
+_RAN: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
 
 
 def effective_config(service: Service) -> UpdateConfig:
@@ -116,7 +116,7 @@ def is_in_release(service: Service) -> bool:
 
 def version_has_run(version: StackVersion) -> bool:
     """Returns whether a version of a stack has services, and all of them have worked."""
-    return version.outcome in _RAN and bool(version.spec.services)
+    return version.phase in _RAN and bool(version.spec.services)
 
 
 def is_rollback(version: StackVersion) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from orch_model.services import effects
 from orch_model.services.modes import is_job
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, WAIT_REASON_DATA, Revision, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, WAIT_REASON_DATA, Revision, Service, Task
 
 #: A service stands for its latest revision. Both types have `spec` and `spec_version`.
 AnyRevision = Service | Revision
@@ -27,7 +27,7 @@ def has_fallback(service: Service) -> bool:
 
 def can_roll_back(service: Service) -> bool:
     """Returns whether a rollback may restore the previous revision."""
-    return service.previous.outcome == RELEASE_OUTCOME_SUCCEEDED
+    return service.previous.phase == ROLLOUT_PHASE_SUCCEEDED
 
 
 def is_waiting(service: Service) -> bool:

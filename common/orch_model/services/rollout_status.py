@@ -33,7 +33,7 @@ from orch_model.services.vacancies import has_finished_its_work, is_current, is_
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Cause, ReleaseOutcome, Service, Task
+from orch_proto.objects_pb2 import Cause, RolloutPhase, Service, Task
 
 #: The restart conditions under which a task that exits with code 0 is done.
 MAY_COMPLETE: Final = (types.RESTART_CONDITION_NONE, types.RESTART_CONDITION_ON_FAILURE)
@@ -66,7 +66,7 @@ class Evidence:
 class RolloutStatus:
     """How a change has fared so far."""
 
-    outcome: ReleaseOutcome.ValueType
+    phase: RolloutPhase.ValueType
     cause: Cause.ValueType = objects.CAUSE_NONE
     #: The task that shows the cause, if it is still known.
     task_id: str = ""
@@ -88,7 +88,7 @@ class _Unproven:
 
 def start_trial(service: Service, now_ms: int) -> None:
     """Resets a service's rollout status, so that the service is judged again. Earlier crashes do not count."""
-    service.ClearField("outcome")
+    service.ClearField("rollout_phase")
     trial = objects.Trial(since_unix_ms=now_ms)
     if service.trial.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
         # The giver may be gone by now, and there is nothing else to compare the requests with.
@@ -119,17 +119,17 @@ def judge(evidence: Evidence) -> RolloutStatus:
     service = evidence.service
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
-    # The runs of a schedule have outcomes of their own.
+    # The runs of a schedule have results of their own.
     if service.is_skipped or (is_scheduled(service) and not has_waiting_revision):
-        return RolloutStatus(objects.RELEASE_OUTCOME_SUCCEEDED)
+        return RolloutStatus(objects.ROLLOUT_PHASE_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return RolloutStatus(
-            objects.RELEASE_OUTCOME_PAUSED, service.trial.cause if fails_requests(service) else objects.CAUSE_NONE
+            objects.ROLLOUT_PHASE_PAUSED, service.trial.cause if fails_requests(service) else objects.CAUSE_NONE
         )
     if fails_requests(service):  # healthy tasks do not disprove that
-        return RolloutStatus(objects.RELEASE_OUTCOME_FAILED, service.trial.cause)
+        return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, service.trial.cause)
     if is_waiting(service) or desired is None:
-        return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS)
+        return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
     return _judge_slots(evidence, desired)
 
 
@@ -143,13 +143,13 @@ def _judge_slots(evidence: Evidence, desired: int) -> RolloutStatus:
         unproven = [slot for slot in unproven if slot.cause not in _FAILURES]
     if has_canary(service):
         if awaits_promotion(service) and not unproven:
-            return RolloutStatus(objects.RELEASE_OUTCOME_CANARY)
+            return RolloutStatus(objects.ROLLOUT_PHASE_CANARY)
     elif proven >= desired:
         is_compared_with_giver = service.trial.giver_id and not failed
         if is_judged_by_requests(service) or is_compared_with_giver:  # its answers can still fail it
-            return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS)
+            return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
-        return RolloutStatus(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)
+        return RolloutStatus(objects.ROLLOUT_PHASE_MONITORED if is_rolling else objects.ROLLOUT_PHASE_SUCCEEDED)
     return _unproven_status(service, unproven)
 
 
@@ -162,15 +162,15 @@ def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutSta
     all_last_at_ms = max((slot.lasts_at_ms for slot in slots), default=0)
     review_at_ms = min(filter(None, (all_last_at_ms, *(slot.due_at_ms for slot in slots))), default=None)
     if worst.cause in _FAILURES:
-        return RolloutStatus(objects.RELEASE_OUTCOME_FAILED, worst.cause, worst.task_id, review_at_ms)
-    if service.outcome == objects.RELEASE_OUTCOME_FAILED:
-        return RolloutStatus(service.outcome, service.trial.cause, service.trial.task_id, review_at_ms)
-    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
-    was_good = has_worked or service.outcome == objects.RELEASE_OUTCOME_CANARY
+        return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, worst.cause, worst.task_id, review_at_ms)
+    if service.rollout_phase == objects.ROLLOUT_PHASE_FAILED:
+        return RolloutStatus(service.rollout_phase, service.trial.cause, service.trial.task_id, review_at_ms)
+    has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
+    was_good = has_worked or service.rollout_phase == objects.ROLLOUT_PHASE_CANARY
     if was_good and worst.cause != objects.CAUSE_RESTARTING:
         # Waking, autoscaling and drains start tasks too, but cast no doubt on the version.
-        return RolloutStatus(service.outcome, review_at_ms=review_at_ms)
-    return RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
+        return RolloutStatus(service.rollout_phase, review_at_ms=review_at_ms)
+    return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
 
 
 def _tolerates(service: Service, failed: int, desired: int) -> bool:

@@ -38,8 +38,8 @@ from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
     NODE_STOP_REASON_LEAVE,
-    RELEASE_OUTCOME_FAILED,
-    RELEASE_OUTCOME_PAUSED,
+    ROLLOUT_PHASE_FAILED,
+    ROLLOUT_PHASE_PAUSED,
     Node,
     Stack,
     VolumeCopy,
@@ -292,8 +292,8 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
             continue
         if undone := _undone_release(snapshot, stack):
             yield undone
-        is_stuck = version.outcome == RELEASE_OUTCOME_PAUSED and _has_service_without_rollback(snapshot, name)
-        if version.outcome != RELEASE_OUTCOME_FAILED and not is_stuck:
+        is_stuck = version.phase == ROLLOUT_PHASE_PAUSED and _has_service_without_rollback(snapshot, name)
+        if version.phase != ROLLOUT_PHASE_FAILED and not is_stuck:
             continue
         if is_rollback(version):  # undoing a rollback would bring back what the user has just given up
             continue

@@ -41,7 +41,7 @@ from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, WAIT_REASON_STOPPED_ROLLOUT, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, WAIT_REASON_STOPPED_ROLLOUT, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted, first_few
 
@@ -461,7 +461,7 @@ class _Check:
     def _follows_canary(self) -> bool:
         """Returns whether its stack has a canary, which its dependants may wait for as long as the user likes."""
         stack = self._snapshot.stacks.get(self.service.stack_id)
-        return stack is not None and stack.current.outcome == RELEASE_OUTCOME_CANARY
+        return stack is not None and stack.current.phase == ROLLOUT_PHASE_CANARY
 
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""

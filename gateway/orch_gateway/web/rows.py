@@ -37,7 +37,7 @@ from orch_model.status.problems import ClusterProblem, Settled, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
-from orch_proto.objects_pb2 import Node, ReleaseOutcome, Service, Stack, StackVersion, Task
+from orch_proto.objects_pb2 import Node, RolloutPhase, Service, Stack, StackVersion, Task
 
 _FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _IMAGES_SHOWN: Final = 4
@@ -232,7 +232,7 @@ def _stack_row(stack: Stack) -> Json:
             "message": version.message,
             "restored": version.restored_version,
             **images[version.number],
-            "outcome": enum_word(ReleaseOutcome, version.outcome).replace("_", " "),
+            "status": enum_word(RolloutPhase, version.phase).replace("_", " "),
             "hasRun": version_has_run(version),
         }
         for version in (stack.current, *stack.history)

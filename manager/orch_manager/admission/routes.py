@@ -19,7 +19,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.effects import needs_new_tasks
 from orch_model.services.modes import most_tasks
 from orch_proto import defaults
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED as SUCCEEDED
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED as SUCCEEDED
 from orch_proto.objects_pb2 import Node, Secret, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import FAILURE_ACTION_ROLLBACK, Route
@@ -189,7 +189,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
     """Returns a service's hosts and paths, with those that it keeps or a rollback could restore, and its tasks."""
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
-        specs += [current.spec] if current.outcome == SUCCEEDED else [current.spec, current.previous.spec]
+        specs += [current.spec] if current.rollout_phase == SUCCEEDED else [current.spec, current.previous.spec]
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     routes = [route for each in specs for route in each.endpoint.routes]
     if current is not None:

@@ -41,7 +41,7 @@ _WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
     objects.Cluster: ("spec", "root_ca", "unlock_key", "users", "teams", "backups_paused_since_unix_ms"),
     Node: ("spec",),
     objects.Stack: ("current", "stopped_since_unix_ms"),
-    Service: ("spec", "outcome", "has_completed", "stopped_since_unix_ms"),
+    Service: ("spec", "rollout_phase", "has_completed", "stopped_since_unix_ms"),
     objects.Network: ("spec",),
     objects.Secret: ("spec",),
     objects.Config: ("spec",),

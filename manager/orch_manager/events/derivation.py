@@ -83,11 +83,11 @@ _FAILURES: Final = {
     objects.CAUSE_NOT_RESTARTED: "a task failed, and its restart policy allows no more attempts",
     objects.CAUSE_OVERDUE: "a task did not start in time",
 }
-_OUTCOMES: Final = {
-    objects.RELEASE_OUTCOME_SUCCEEDED: (SUCCESS, "succeeded"),
-    objects.RELEASE_OUTCOME_FAILED: (FAILURE, "failed"),
-    objects.RELEASE_OUTCOME_PAUSED: (WARNING, "paused"),
-    objects.RELEASE_OUTCOME_ROLLED_BACK: (FAILURE, "rolled back"),
+_PHASES: Final = {
+    objects.ROLLOUT_PHASE_SUCCEEDED: (SUCCESS, "succeeded"),
+    objects.ROLLOUT_PHASE_FAILED: (FAILURE, "failed"),
+    objects.ROLLOUT_PHASE_PAUSED: (WARNING, "paused"),
+    objects.ROLLOUT_PHASE_ROLLED_BACK: (FAILURE, "rolled back"),
 }
 #: These say nothing that the next state does not.
 _PASSING_STATES: Final = (types.TASK_STATE_ACCEPTED, task_states.READY)
@@ -278,8 +278,8 @@ class EventDeriver:
         if is_new:
             restored = f"rollback to version {version.restored_version}" if version.restored_version else ""
             yield _Fact(CHANGE, "deployed", restored or version.message)
-        if version.outcome in _OUTCOMES and (is_new or version.outcome != old.current.outcome):
-            level, action = _OUTCOMES[version.outcome]
+        if version.phase in _PHASES and (is_new or version.phase != old.current.phase):
+            level, action = _PHASES[version.phase]
             services = (item for item in self._known.values() if isinstance(item, Service) and item.stack_id == new.id)
             causes = (f"{name_of(item)}: {cause}" for item in services if (cause := _failure_of(item)))
             if level != SUCCESS:
@@ -358,10 +358,10 @@ def _release_facts(old: Service, new: Service, before: ServiceSpec, *, by_user: 
             yield _Fact(level, action, "" if level == SUCCESS else _failure_of(new))
     elif before != after:
         yield from _spec_facts(before, after)
-    # A stack reports the outcome for its services.
-    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
+    # A stack reports the phase for its services.
+    elif new.rollout_phase != old.rollout_phase and new.rollout_phase == objects.ROLLOUT_PHASE_FAILED:
         yield _Fact(DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new))
-    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
+    elif new.rollout_phase != old.rollout_phase and new.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED:
         has_completed = is_job(new) and not is_scheduled(new)
         yield _Fact(DETAIL if new.stack_id else SUCCESS, "complete" if has_completed else "converged")
 

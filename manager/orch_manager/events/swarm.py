@@ -48,7 +48,7 @@ def _event_of(change: Event) -> ObjectEvent | None:
     if old is None or new is None:
         event.action = "create" if old is None else "remove"
         return event
-    if isinstance(old, Service) and isinstance(new, Service) and _only_outcome_differs(old, new):
+    if isinstance(old, Service) and isinstance(new, Service) and _only_records_differ(old, new):
         return None
     event.action = "update"
     before, after = _tracked_values(old), _tracked_values(new)
@@ -57,7 +57,7 @@ def _event_of(change: Event) -> ObjectEvent | None:
     return event
 
 
-def _only_outcome_differs(old: Service, new: Service) -> bool:
+def _only_records_differ(old: Service, new: Service) -> bool:
     is_judged = any(getattr(old, name) != getattr(new, name) for name in RECORD_FIELDS)
     return is_judged and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 

@@ -21,7 +21,7 @@ def is_open(stack: Stack) -> bool:
     version = stack.current
     if not version.HasField("atomic") or version.atomic.refusal or stack.pending_delete:
         return False
-    return version.atomic.HasField("failure") or version.outcome != objects.RELEASE_OUTCOME_SUCCEEDED
+    return version.atomic.HasField("failure") or version.phase != objects.ROLLOUT_PHASE_SUCCEEDED
 
 
 def is_overdue(version: StackVersion, now_ms: int) -> bool:
@@ -31,8 +31,8 @@ def is_overdue(version: StackVersion, now_ms: int) -> bool:
 
 def only_awaits_promotion(services: Iterable[Service]) -> bool:
     """Returns whether a release has come as far as it can without a user, who has no deadline."""
-    outcomes = {service.outcome for service in services if is_in_release(service) and not is_waiting(service)}
-    return objects.RELEASE_OUTCOME_CANARY in outcomes and objects.RELEASE_OUTCOME_IN_PROGRESS not in outcomes
+    phases = {service.rollout_phase for service in services if is_in_release(service) and not is_waiting(service)}
+    return objects.ROLLOUT_PHASE_CANARY in phases and objects.ROLLOUT_PHASE_IN_PROGRESS not in phases
 
 
 def removes_service(stack: Stack, name: str) -> bool:
@@ -56,18 +56,18 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
 
     def blame(service: Service) -> tuple[bool, ...]:
         """Returns a sort key. The service with the highest one is the most likely cause."""
-        has_failed = service.outcome in UNSUCCESSFUL or is_stopped(service)
+        has_failed = service.rollout_phase in UNSUCCESSFUL or is_stopped(service)
         # All members of a pod stop together, and the crash of a main task also ends its sidecars.
         has_crashed = has_failed and last_crash(service) is not None
         is_first = has_crashed and not sidecar_target(service.spec.task)
-        is_unfinished = service.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS
+        is_unfinished = service.rollout_phase == objects.ROLLOUT_PHASE_IN_PROGRESS
         return has_failed, has_crashed, is_first, is_unfinished, not is_waiting(service)
 
     service = max(filter(is_in_release, reader.find(Service, stack_id=stack.id)), key=blame, default=Service())
     task = last_crash(service) or reader.get(Task, service.trial.task_id) or Task()
     if is_stopped(service):
         reason = service.update_status.message
-    elif service.outcome in UNSUCCESSFUL:
+    elif service.rollout_phase in UNSUCCESSFUL:
         reason = request_failure(service) or "it has failed"
     else:
         reason = "it has not converged in time"

@@ -19,7 +19,7 @@ from orch_model.services.pods import is_pod_release
 from orch_model.services.releases import PAUSED, ROLLBACK_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_proto.objects_pb2 import (
-    RELEASE_OUTCOME_SUCCEEDED,
+    ROLLOUT_PHASE_SUCCEEDED,
     WAIT_REASON_CONDITION,
     WAIT_REASON_PROMOTION,
     WAIT_REASON_STOPPED_ROLLOUT,
@@ -106,7 +106,7 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
 
 def _has_done_its_work(service: Service) -> bool:
     runs_once = is_job(service) or service.has_completed
-    return service.is_skipped or (runs_once and service.outcome == RELEASE_OUTCOME_SUCCEEDED)
+    return service.is_skipped or (runs_once and service.rollout_phase == ROLLOUT_PHASE_SUCCEEDED)
 
 
 def is_abandoned(service: Service) -> bool:

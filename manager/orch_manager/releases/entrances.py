@@ -176,7 +176,7 @@ class _Holder:
         #: The service with whose answers this one's are compared (see `http_errors`).
         self.giver_id = service.trial.giver_id
         self.is_leaving = is_leaving(service)
-        self.has_succeeded = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+        self.has_succeeded = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED
 
     @cached_property
     def _tasks(self) -> list[Task]:
@@ -194,7 +194,7 @@ class _Holder:
 
     @property
     def is_failing(self) -> bool:
-        has_failed = self.service.outcome in (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED)
+        has_failed = self.service.rollout_phase in (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED)
         return has_failed or self.service.trial.cause == objects.CAUSE_RESTARTING
 
     @cached_property

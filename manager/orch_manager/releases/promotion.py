@@ -8,7 +8,7 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.canary import awaits_promotion, has_canary, is_canary, promotion_refusal
 from orch_model.services.rollout_status import start_trial
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, Service, Task
 from orch_proto.types_pb2 import CANARY_STAGE_FORCED, UPDATE_STATE_UPDATING, UpdateStatus
 from orch_rpc.errors import FailedPrecondition
 
@@ -44,7 +44,7 @@ def with_requested_promotion(service: Service, now_ms: int, what: str, *, force:
 
 def promotion_time_ms(service: Service, tasks: Iterable[Task]) -> int | None:
     """Returns when all canaries will have run for `promote_after`, or None unless they are all well."""
-    if not awaits_promotion(service) or service.outcome != RELEASE_OUTCOME_CANARY:
+    if not awaits_promotion(service) or service.rollout_phase != ROLLOUT_PHASE_CANARY:
         return None
     canaries = [task for task in tasks if is_canary(task, service)]
     if not canaries or not all(map(task_states.is_serving, canaries)):

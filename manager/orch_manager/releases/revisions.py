@@ -21,13 +21,13 @@ from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto.objects_pb2 import (
     CAUSE_RESTARTING,
-    RELEASE_OUTCOME_FAILED,
-    RELEASE_OUTCOME_MONITORED,
-    RELEASE_OUTCOME_PAUSED,
-    RELEASE_OUTCOME_SUCCEEDED,
-    RELEASE_OUTCOME_SUPERSEDED,
-    ReleaseOutcome,
+    ROLLOUT_PHASE_FAILED,
+    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_PAUSED,
+    ROLLOUT_PHASE_SUCCEEDED,
+    ROLLOUT_PHASE_SUPERSEDED,
     Revision,
+    RolloutPhase,
     Service,
 )
 from orch_proto.options_pb2 import EFFECT_REROUTES
@@ -65,7 +65,7 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
 
 def return_to_stable(service: Service) -> None:
     """Gives up the new revision of an editable service. The caller then restores the spec and `spec_version`."""
-    _keep_as_previous(service, RELEASE_OUTCOME_SUPERSEDED)
+    _keep_as_previous(service, ROLLOUT_PHASE_SUPERSEDED)
     service.revision = service.stable_revision
 
 
@@ -77,11 +77,11 @@ def forget_previous(service: Service) -> None:
 
 
 def _is_monitored(service: Service) -> bool:
-    return service.outcome == RELEASE_OUTCOME_MONITORED and desired_tasks(service) != 0
+    return service.rollout_phase == ROLLOUT_PHASE_MONITORED and desired_tasks(service) != 0
 
 
 def _counts_as_succeeded(service: Service) -> bool:
-    """Returns whether a new revision that is replaced during its evaluation becomes the stable revision all the same."""
+    """Returns whether a new revision that is replaced during its evaluation still becomes the stable revision."""
     if is_stopped(service):
         return False  # it may never have had a task
     if _is_monitored(service):
@@ -92,26 +92,26 @@ def _counts_as_succeeded(service: Service) -> bool:
         return False  # the service that it is to succeed has the stable revision
     is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
-    has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)
+    has_failed = service.rollout_phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
     return is_first and not (has_failed or is_waiting(service) or service.trial.cause == CAUSE_RESTARTING)
 
 
 def _add_new_revision(service: Service) -> None:
     number = _next_number(service)
     if is_stable(service):
-        _keep_as_previous(service, RELEASE_OUTCOME_SUCCEEDED)
+        _keep_as_previous(service, ROLLOUT_PHASE_SUCCEEDED)
     elif not has_fallback(service):
         # Without a stable revision, keep the one whose tasks may still serve. A waiting new revision has none.
         if is_waiting(service) and service.HasField("previous"):
-            service.previous.outcome = RELEASE_OUTCOME_SUPERSEDED
+            service.previous.phase = ROLLOUT_PHASE_SUPERSEDED
         else:
-            _keep_as_previous(service, RELEASE_OUTCOME_SUPERSEDED)
+            _keep_as_previous(service, ROLLOUT_PHASE_SUPERSEDED)
     service.revision = number
 
 
 def _replace_in_place(service: Service) -> None:
     number = _next_number(service)
-    _keep_as_previous(service, RELEASE_OUTCOME_SUCCEEDED)
+    _keep_as_previous(service, ROLLOUT_PHASE_SUCCEEDED)
     if service.HasField("stable_revision"):
         service.stable_revision = number
     service.revision = number
@@ -121,8 +121,8 @@ def _next_number(service: Service) -> int:
     return max(service.revision, service.previous.number) + 1
 
 
-def _keep_as_previous(service: Service, outcome: ReleaseOutcome.ValueType) -> None:
-    latest = Revision(number=service.revision, spec_version=service.spec_version, spec=service.spec, outcome=outcome)
+def _keep_as_previous(service: Service, phase: RolloutPhase.ValueType) -> None:
+    latest = Revision(number=service.revision, spec_version=service.spec_version, spec=service.spec, phase=phase)
     latest.has_completed = service.has_completed
     service.previous.CopyFrom(latest)
 

@@ -13,13 +13,13 @@ from orch_model.services import effects
 from orch_model.services.releases import is_same_release, version_has_run
 from orch_proto import objects_pb2 as objects
 from orch_proto.control_pb2 import StackRollback
-from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack, StackVersion
+from orch_proto.objects_pb2 import RolloutPhase, Service, Stack, StackVersion
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: Returns a version as a rollback would restore it, with the secrets and certificates that stay.
 Restore = Callable[[StackVersion], StackVersion]
-UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED, objects.RELEASE_OUTCOME_ROLLED_BACK)
+UNSUCCESSFUL = (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED, objects.ROLLOUT_PHASE_ROLLED_BACK)
 
 
 def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> StackVersion | None:
@@ -29,7 +29,7 @@ def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> S
     release are skipped if another one ran.
     """
     ran = _proven(earlier, current)
-    if current.outcome not in UNSUCCESSFUL:
+    if current.phase not in UNSUCCESSFUL:
         present = _without_renewals(current)
         for version in ran:
             if not is_same_release(_without_renewals(version), present):
@@ -92,8 +92,8 @@ def choose_version(
     if wanted.to_version:
         version = numbered_version(stack, wanted.to_version, what)
         if not version_has_run(version) and not wanted.force:
-            outcome = enum_word(ReleaseOutcome, version.outcome).replace("_", " ")
-            why = f"version {version.number} never ran ({outcome if version.spec.services else 'no services'})"
+            phase = enum_word(RolloutPhase, version.phase).replace("_", " ")
+            why = f"version {version.number} never ran ({phase if version.spec.services else 'no services'})"
             raise FailedPrecondition(what, why, f"choose another from `{history}`, or add --force")
         return restore(version)
     if is_rolled_back(stack):
@@ -109,11 +109,11 @@ def choose_version(
 
 def undone_rollback(stack: Stack, target: StackVersion) -> str:
     """Returns the name of a service that has been rolled back from its program in `target`, or an empty string."""
-    if stack.current.outcome in UNSUCCESSFUL:
+    if stack.current.phase in UNSUCCESSFUL:
         return ""
     restored = _specs_by_name(target)
     for version, before in pairwise((stack.current, *stack.history)):
-        if version.number <= target.number or not version.is_service_rollback or version.outcome in UNSUCCESSFUL:
+        if version.number <= target.number or not version.is_service_rollback or version.phase in UNSUCCESSFUL:
             continue
         present, abandoned = _specs_by_name(version), _specs_by_name(before)
         for name in sorted(present.keys() & abandoned.keys() & restored.keys()):
@@ -129,7 +129,7 @@ def _specs_by_name(version: StackVersion) -> dict[str, ServiceSpec]:
 
 def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> StackVersion | None:
     """Prefers a version that ran the services that have replicas now: `orch service scale` makes no version."""
-    scaled = StackVersion(spec=stack.current.spec, outcome=stack.current.outcome)
+    scaled = StackVersion(spec=stack.current.spec, phase=stack.current.phase)
     modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
     for spec in scaled.spec.services:
         if spec.annotations.name in modes:

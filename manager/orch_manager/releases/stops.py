@@ -12,7 +12,7 @@ from orch_manager.releases.completed_work import may_complete
 from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
 from orch_manager.releases.pods import pod_obstacle, waiting_together
 from orch_manager.releases.revision_choice import is_held, shares_slots
-from orch_manager.releases.service_outcomes import only_needs_time
+from orch_manager.releases.service_phases import only_needs_time
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
@@ -25,9 +25,9 @@ from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.rollout_status import start_trial_of_count
 from orch_proto.objects_pb2 import (
-    RELEASE_OUTCOME_IN_PROGRESS,
-    RELEASE_OUTCOME_MONITORED,
-    RELEASE_OUTCOME_SUCCEEDED,
+    ROLLOUT_PHASE_IN_PROGRESS,
+    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_SUCCEEDED,
     WAIT_REASON_CONDITION,
     WAIT_REASON_START,
     WAIT_REASON_STOPPED_SERVICE,
@@ -62,7 +62,7 @@ def _is_spreading(service: Service) -> bool:
     """Returns whether an unproven update is under way, and the stable revision could still return to a slot."""
     if not shares_slots(service) or is_held(service) or service.rolls_with_pod:
         return False
-    if service.update_status.state != UPDATE_STATE_UPDATING or service.outcome == RELEASE_OUTCOME_MONITORED:
+    if service.update_status.state != UPDATE_STATE_UPDATING or service.rollout_phase == ROLLOUT_PHASE_MONITORED:
         return False
     return len(service.previous.lost_slots) < (desired_tasks(service) or 1)
 
@@ -136,12 +136,12 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
 def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLookup) -> bool:
     """Returns whether the release that removes a service only needs time, so that the service need not start."""
     stack = reader.get(Stack, pruned.stack_id)
-    if stack is None or stack.current.outcome not in (RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_MONITORED):
+    if stack is None or stack.current.phase not in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORED):
         return False
     for other in filter(is_in_release, reader.find(Service, stack_id=stack.id)):
         if other.trial.cause or is_stopped(other):
             return False
-        has_worked = other.outcome in (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
+        has_worked = other.rollout_phase in (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
         follows_others = is_scheduled(other) or sidecar_target(other.spec.task)
         if not has_worked and not follows_others and not _is_on_its_way(reader, other, pruned, find):
             return False
@@ -168,7 +168,7 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
 
 
 def _is_working(reader: StoreReader, service: Service) -> bool:
-    if service.outcome == RELEASE_OUTCOME_IN_PROGRESS:
+    if service.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS:
         return True
     # A long one-shot task passes for a server before it completes.
     live = list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))

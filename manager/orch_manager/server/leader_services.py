@@ -27,7 +27,7 @@ from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.releases.entrances import EntranceMover
 from orch_manager.releases.http_errors import RequestJudge
-from orch_manager.releases.stack_outcomes import StackOutcomeRecorder
+from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.store.store import Store
 from orch_rpc.errors import Internal
 from orch_support import loggers
@@ -131,7 +131,7 @@ class LeaderServices:
             RouteJudge(
                 self._registry.traffic.results, examiner.submit, self._clock, lambda: self._registry.liveness.period_ms
             ),
-            StackOutcomeRecorder(),
+            StackPhaseRecorder(),
             allocator,
             Scheduler(self._metrics.scheduled),
             OrphanMarker(),

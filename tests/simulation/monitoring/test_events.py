@@ -62,7 +62,7 @@ async def crash(cluster: SimulatedCluster) -> Task:
 
 
 def test_a_deploy_is_a_handful_of_sentences(tmp_path: Path) -> None:
-    """They name the author, the version and the outcome, however many replicas there are."""
+    """They name the author, the version and the status, however many replicas there are."""
 
     async def scenario() -> None:
         async with shop(tmp_path, 40) as cluster:

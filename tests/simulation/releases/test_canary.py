@@ -62,8 +62,8 @@ def host_of(cluster: Cluster, number: int) -> SimulatedAgent:
     return next(agent for agent in cluster.agents if agent.node_id == node_id)
 
 
-def outcome(cluster: Cluster) -> int:
-    return cluster.store.all(Stack)[0].current.outcome
+def phase(cluster: Cluster) -> int:
+    return cluster.store.all(Stack)[0].current.phase
 
 
 @pytest.mark.parametrize("order", ["", START_FIRST])
@@ -89,9 +89,9 @@ def test_an_update_waits_for_promotion(
             await cluster.start()
             await cluster.deploy(second)
             assert (serving(cluster), cluster.running()) == (held, tasks)
-            assert outcome(cluster) == objects.RELEASE_OUTCOME_CANARY
+            assert phase(cluster) == objects.ROLLOUT_PHASE_CANARY
             await request(cluster, promote=True)
-            assert (serving(cluster), outcome(cluster)) == ({2: replicas}, objects.RELEASE_OUTCOME_SUCCEEDED)
+            assert (serving(cluster), phase(cluster)) == ({2: replicas}, objects.ROLLOUT_PHASE_SUCCEEDED)
             assert len(tasks.keys() & cluster.running().keys()) == held[2], "the canaries stay"
             with pytest.raises(FailedPrecondition, match="no canary"):
                 await request(cluster, promote=True)
@@ -226,7 +226,7 @@ def test_a_failing_canary_triggers_the_failure_action(failure: str, replicas: in
                 await asyncio.sleep(60)
                 host_of(cluster, 2).end_programs(task_states.FAILED)
                 await asyncio.sleep(15)
-            assert (serving(cluster), outcome(cluster)) == ({1: replicas}, objects.RELEASE_OUTCOME_ROLLED_BACK)
+            assert (serving(cluster), phase(cluster)) == ({1: replicas}, objects.ROLLOUT_PHASE_ROLLED_BACK)
             cluster.behaviour.broken_env = ""
             await cluster.deploy(version(2, replicas, fields))
             assert serving(cluster)[2] == 1, "the earlier failure does not count"
@@ -282,7 +282,7 @@ def test_dependants_wait_for_the_promotion() -> None:
                 assert (alone.outcome, "canary of shop_web" in alone.services[0].reason) == (last.outcome, True)
             await request(cluster, promote=True)
             await cluster.converge()
-            assert outcome(cluster) == objects.RELEASE_OUTCOME_SUCCEEDED
+            assert phase(cluster) == objects.ROLLOUT_PHASE_SUCCEEDED
 
     run(scenario())
 
@@ -366,9 +366,9 @@ def test_a_crash_of_another_service_does_not_fail_a_waiting_release() -> None:
             agent._set_status(agent._local[task.id], types.TASK_STATE_FAILED)
             for _ in range(60):
                 await asyncio.sleep(0.5)
-                assert outcome(cluster) == objects.RELEASE_OUTCOME_CANARY
+                assert phase(cluster) == objects.ROLLOUT_PHASE_CANARY
             await request(cluster, promote=True)
-            assert outcome(cluster) == objects.RELEASE_OUTCOME_SUCCEEDED
+            assert phase(cluster) == objects.ROLLOUT_PHASE_SUCCEEDED
 
     run(scenario())
 

@@ -6,7 +6,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_manager.state import task_states
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_SUCCEEDED, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_SUCCEEDED, Service, Task
 from support.simulation.cluster import stack
 from support.simulation.pod_harness import member
 from support.simulation.shop_harness import BROKEN, GLOBAL, JOB, deployed, programs, shop, web_tasks
@@ -35,9 +35,9 @@ def test_a_deploy_tries_again_at_once(kind: str) -> None:
             await cluster.apply(spec)
             for _ in range(100):
                 await asyncio.sleep(0.1)
-                assert all(each.outcome != RELEASE_OUTCOME_FAILED for each in cluster.store.all(Service))
+                assert all(each.rollout_phase != ROLLOUT_PHASE_FAILED for each in cluster.store.all(Service))
             assert len(programs(cluster)) == (cluster.web.spec.mode.replicated.replicas or 3) * len(spec.services)
-            assert kind == "job" or cluster.web.outcome == RELEASE_OUTCOME_SUCCEEDED
+            assert kind == "job" or cluster.web.rollout_phase == ROLLOUT_PHASE_SUCCEEDED
 
     run(scenario())
 
@@ -50,7 +50,7 @@ def test_the_delay_applies_again_after_that_attempt() -> None:
             await cluster.deploy(shop(BROKEN + SLOW))
             trial = cluster.web.trial
             failed = cluster.store.get(Task, trial.task_id)
-            assert cluster.web.outcome == RELEASE_OUTCOME_FAILED
+            assert cluster.web.rollout_phase == ROLLOUT_PHASE_FAILED
             assert failed is not None
             assert failed.meta.created_at_unix_ms >= trial.since_unix_ms
             live = list(filter(task_states.should_run, web_tasks(cluster)))

@@ -43,8 +43,8 @@ class Site:
         return Counter(task.spec.container.env[0][2:] for task in self._tasks())
 
     @property
-    def outcome(self) -> int:
-        return self.cluster.store.all(objects.Stack)[0].current.outcome
+    def phase(self) -> int:
+        return self.cluster.store.all(objects.Stack)[0].current.phase
 
     def _tasks(self) -> list[objects.Task]:
         return [task for task in web_tasks(self.cluster) if task_states.is_serving(task)]
@@ -97,11 +97,11 @@ def test_failing_requests_roll_a_release_back(fields: str) -> None:
             assert last.outcome is not orch.Outcome.CONVERGED
             assert "requests" in last.services[0].reason
         await asyncio.sleep(10)
-        assert (site.serving, site.outcome) == ({"old": 3}, objects.RELEASE_OUTCOME_ROLLED_BACK)
+        assert (site.serving, site.phase) == ({"old": 3}, objects.ROLLOUT_PHASE_ROLLED_BACK)
         assert "requests, and the stable version 0 of" in problems(site.cluster)["service/shop_web/update"].cause
         site.failing = set()
         await site.release("bad", 75)
-        assert (site.serving, site.outcome) == ({"bad": 3}, objects.RELEASE_OUTCOME_SUCCEEDED)
+        assert (site.serving, site.phase) == ({"bad": 3}, objects.ROLLOUT_PHASE_SUCCEEDED)
 
     simulate(scenario, ROUTE + ROLL_BACK + fields)
 
@@ -125,7 +125,7 @@ def test_a_failing_canary_is_promoted_only_by_force(action: str) -> None:
         site.requests = 10
         await client(cluster).services.promote("shop_web", force=True)
         await asyncio.sleep(50)
-        assert (site.serving, site.outcome) == ({"bad": 4}, objects.RELEASE_OUTCOME_SUCCEEDED)
+        assert (site.serving, site.phase) == ({"bad": 4}, objects.ROLLOUT_PHASE_SUCCEEDED)
 
     simulate(scenario, ROUTE + CANARY + MONITOR + action)
 
@@ -136,7 +136,7 @@ def test_a_resumed_update_is_judged_by_its_new_requests() -> None:
     async def scenario(site: Site) -> None:
         await site.release("bad", 10)
         await request(site.cluster, resume=True)
-        assert site.outcome == objects.RELEASE_OUTCOME_PAUSED
+        assert site.phase == objects.ROLLOUT_PHASE_PAUSED
         site.failing = set()
         await request(site.cluster, resume=True, wait_s=50)
         assert (site.serving, problems(site.cluster)) == ({"bad": 3}, {})
@@ -149,12 +149,12 @@ def test_a_release_that_continues_has_still_failed() -> None:
 
     async def scenario(site: Site) -> None:
         await site.release("bad")
-        assert (site.serving, site.outcome) == ({"bad": 3}, objects.RELEASE_OUTCOME_FAILED)
+        assert (site.serving, site.phase) == ({"bad": 3}, objects.ROLLOUT_PHASE_FAILED)
         last = await last_progress(client(site.cluster).services.wait("shop_web"))
         assert last.services[0].state == "failed"
         assert problems(site.cluster)["service/shop_web/update"].command == "orch service rollback shop_web"
         await site.release("bad", 10)
-        assert site.outcome == objects.RELEASE_OUTCOME_FAILED, "the same file again proves nothing"
+        assert site.phase == objects.ROLLOUT_PHASE_FAILED, "the same file again proves nothing"
         await site.cluster.roll_back()
         assert (site.serving, problems(site.cluster)) == ({"old": 3}, {})
 
@@ -171,7 +171,7 @@ def test_what_fails_no_release(case: str) -> None:
         else:
             site.reporting.pop()
         await site.release("new", 55)
-        assert site.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+        assert site.phase == objects.ROLLOUT_PHASE_SUCCEEDED
         site.failing = {"new"}
         await asyncio.sleep(15)
         assert site.serving == {"new": 3}
@@ -184,7 +184,7 @@ def test_without_requests_an_update_awaits_no_report() -> None:
 
     async def scenario(site: Site) -> None:
         await site.release("bad", PERIOD_S - 1)
-        assert site.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+        assert site.phase == objects.ROLLOUT_PHASE_SUCCEEDED
 
     simulate(scenario, ROUTE + "update {monitor_ms: 100 parallelism: 0}", requests=0)
 

@@ -7,7 +7,7 @@ import pytest
 from orch import Notice
 from orch_model.status.problem import Repair, RepairKind
 from orch_proto.control_pb2 import ApplyStackRequest
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, ROLLOUT_PHASE_SUCCEEDED, Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, RESTART_CONDITION_NONE
 from support.simulation.client_harness import client
@@ -100,12 +100,12 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
             await asyncio.sleep(5)
             await client(cluster).services.rollback("shop_web")
             await asyncio.sleep(10)
-            assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_ROLLED_BACK
+            assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_ROLLED_BACK
             assert [each.command for each in problems(cluster).values()] == ["orch stack rollback shop"]
             assert [each.repair for each in problems(cluster).values()] == [Repair(RepairKind.ROLL_BACK_STACK, "shop")]
             assert (await client(cluster).stacks.rollback("shop")).restored_version == 1
             await asyncio.sleep(10)
-            assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED
+            assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_SUCCEEDED
             assert not problems(cluster)
 
     run(scenario())

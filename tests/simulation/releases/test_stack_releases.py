@@ -10,7 +10,7 @@ import pytest
 import orch
 from orch._deployments import latest_deployment
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Secret, Service, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Secret, Service, Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_PAUSED, UpdateConfig
 from support.simulation.client_harness import client, virtual_clocks  # noqa: F401
@@ -87,7 +87,7 @@ def test_a_service_stops_first_if_its_successor_needs_that(need: str) -> None:
             assert any("stops first" in each.remark and need in each.remark for each in response.changes)
             await asyncio.sleep(15)
             assert names(cluster) == {"shop_site"}
-            assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED
+            assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_SUCCEEDED
 
     run(scenario())
 

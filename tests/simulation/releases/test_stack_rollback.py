@@ -1,4 +1,4 @@
-"""A stack's history records outcomes, and keeps what a rollback needs, on a whole manager in virtual time."""
+"""A stack's history records phases, and keeps what a rollback needs, on a whole manager in virtual time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from orch_proto.control_pb2 import (
     DiffStackRequest,
 )
 from orch_proto.dispatcher_pb2 import ImageNames, WantedImagesRequest
-from orch_proto.objects_pb2 import ReleaseOutcome, Secret, Service, Stack
+from orch_proto.objects_pb2 import RolloutPhase, Secret, Service, Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
@@ -43,9 +43,9 @@ from support.simulation.shop_harness import (
 from support.simulation.virtual_time import run
 
 
-def outcomes(cluster: Cluster) -> list[str]:
+def phases(cluster: Cluster) -> list[str]:
     (stack,) = cluster.store.all(Stack)
-    return [enum_word(ReleaseOutcome, version.outcome) for version in reversed([stack.current, *stack.history])]
+    return [enum_word(RolloutPhase, version.phase) for version in reversed([stack.current, *stack.history])]
 
 
 def with_worker(spec: StackSpec, version: str) -> StackSpec:
@@ -56,7 +56,7 @@ def with_worker(spec: StackSpec, version: str) -> StackSpec:
 
 
 @pytest.mark.slow
-def test_the_leader_records_each_outcome() -> None:
+def test_the_leader_records_each_phase() -> None:
     """No client waits here, and the leader changes in the middle of a deploy."""
 
     async def scenario() -> None:
@@ -71,7 +71,7 @@ def test_the_leader_records_each_outcome() -> None:
             await cluster.stop()
             await cluster.start()
             await asyncio.sleep(30)
-            assert outcomes(cluster) == ["failed", "succeeded", "rolled_back", "paused", "superseded", "succeeded"]
+            assert phases(cluster) == ["failed", "succeeded", "rolled_back", "paused", "superseded", "succeeded"]
             with pytest.raises(FailedPrecondition, match="version 4 never ran"):
                 await roll_back(cluster, 4)
             with pytest.raises(NotFound, match="no version 9"):
@@ -108,7 +108,7 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
             assert (await roll_back(cluster, request_id="once")).version == 3
             with pytest.raises(FailedPrecondition, match="rolled back to version 1 already"):
                 await roll_back(cluster)
-            assert outcomes(cluster) == ["succeeded", "rolled_back", "succeeded"]
+            assert phases(cluster) == ["succeeded", "rolled_back", "succeeded"]
 
     run(scenario())
 
@@ -185,7 +185,7 @@ def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() ->
                 bad = with_worker(with_extras(b"%d" % number), str(number))
                 bad.services[0].task.container.env.append("BROKEN=1")
                 await cluster.deploy(bad)
-            assert len(outcomes(cluster)) == len(cluster.store.all(Secret)) == defaults.STACK_HISTORY
+            assert len(phases(cluster)) == len(cluster.store.all(Secret)) == defaults.STACK_HISTORY
             calling_as(Caller(CallerKind.LOCAL))
             images = [ImageNames(id=tag, names=[f"worker:{tag}"]) for tag in ("good", "5")]
             assert images_in_use(cluster.store, WantedImagesRequest(images=images)).ids == ["good"]
@@ -301,7 +301,7 @@ def test_a_failed_service_rollback_is_not_answered_with_the_abandoned_release() 
             cluster.behaviour.broken_env = "V=2"
             await cluster.roll_back()
             await asyncio.sleep(120)
-            assert outcomes(cluster)[-1] == "failed"
+            assert phases(cluster)[-1] == "failed"
             found = problems(cluster).values()
             assert found
             assert [each.command for each in found if each.repair] == []

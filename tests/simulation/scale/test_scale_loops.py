@@ -239,20 +239,20 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
     """Returns a list that gets the decisions for each narrowed context, and those for the whole one."""
     original, results = Orchestrator._context, list[tuple[object, object]]()
 
-    def outcome(context: ServiceContext) -> int:
+    def phase(context: ServiceContext) -> int:
         evidence = Evidence(context.service, context.tasks, lambda _: False, context.now_ms, context.resting_done)
-        return judge(evidence).outcome
+        return judge(evidence).phase
 
     def decide(context: ServiceContext) -> tuple[object, ...]:
         nodes = is_global(context.service) and len(global_nodes(context)) + len(context.resting)
         if is_job(context.service):
             decisions = jobs.decide(context)
-            return sorted(map(repr, decisions.actions)), decisions.wake_ms, nodes, outcome(context)
+            return sorted(map(repr, decisions.actions)), decisions.wake_ms, nodes, phase(context)
         first, (second, change) = slots.decide(context), rolling_update.decide(context)
         for decisions in (first, second):
             handover.delay_for_proxy(context, decisions)
         actions = sorted(map(repr, (*first.actions, *second.actions)))
-        return actions, first.wake_ms, change, nodes, outcome(context)
+        return actions, first.wake_ms, change, nodes, phase(context)
 
     def checked(self: Orchestrator, transaction: Transaction, service_id: str) -> ServiceContext:
         context = original(self, transaction, service_id)

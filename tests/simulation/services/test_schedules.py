@@ -16,7 +16,7 @@ from orch_model.job_runs import job_runs, outcome_word
 from orch_model.status.problems import find_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, ApplyStackRequest, DiffStackRequest, UpdateRequest
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Stack, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
@@ -88,7 +88,7 @@ async def test_a_deploy_neither_starts_nor_stops_a_run(cluster: ScheduleCluster)
     await cluster.deploy(spec, web)
     await cluster.deploy(spec, web)
     assert [task.service_name for task in cluster.store.all(Task)] == ["shop_web"]
-    assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED
+    assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_SUCCEEDED
     await cluster.next_minute()
     before = cluster.running()
     spec.task.container.image = "job:2"

@@ -21,7 +21,7 @@ from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
-from orch_manager.releases.stack_outcomes import StackOutcomeRecorder
+from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.state import task_states
 from orch_manager.state.faults import Faults, faulted_objects
 from orch_manager.state.volume_copies import record_starts
@@ -64,7 +64,7 @@ class BareLoops:
         """Runs new control loops until cancelled."""
         orchestrator = Orchestrator(ids=self.ids, leader_for_ms=leader_for_ms)
         allocator = Allocator()
-        loops = (TimestampCorrector(self.clock), orchestrator, StackOutcomeRecorder(), allocator)
+        loops = (TimestampCorrector(self.clock), orchestrator, StackPhaseRecorder(), allocator)
         later = (Scheduler(), OrphanMarker(), TaskReaper(), RemovalLoop(), CertificateRotation())
         faults = Faults(self.store, self.clock)
         runner = LoopRunner(

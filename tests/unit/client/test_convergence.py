@@ -124,7 +124,7 @@ def test_tasks_of_an_older_specification_are_not_up_to_date() -> None:
 
 
 def test_a_running_update_is_waited_for() -> None:
-    """A service does not converge while an update is being monitored. The update's outcome decides."""
+    """A service does not converge while an update is being monitored. The rollout's phase decides."""
     service = make_service(1)
     tasks = [make_task(service, 1, RUNNING)]
     expected = {

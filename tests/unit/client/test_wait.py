@@ -7,7 +7,7 @@ import pytest
 from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.rollout_status import RolloutStatusReader
 from orch._convergence.wait import is_stuck
-from orch_manager.releases.service_outcomes import record_rollout_status
+from orch_manager.releases.service_phases import record_rollout_status
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.services.rollout_status import Evidence, judge, start_trial
@@ -18,9 +18,9 @@ from support.cli.fake_control import exit_status
 
 EPOCH_MS = 1_000_000_000
 #: By exit status.
-OUTCOMES = {
-    0: {objects.RELEASE_OUTCOME_SUCCEEDED},
-    1: {objects.RELEASE_OUTCOME_FAILED},
+PHASES = {
+    0: {objects.ROLLOUT_PHASE_SUCCEEDED},
+    1: {objects.ROLLOUT_PHASE_FAILED},
 }
 
 
@@ -56,13 +56,13 @@ class Stack:
         self._add(name).spec.restart.delay_ms = task.spec.restart.delay_ms = delay_s * 1000
 
     def status(self, now_s: float) -> int | None:
-        """Returns the exit status, and checks it against the stored outcome. The latest changes happen at `now_s`."""
+        """Returns the exit status, and checks it against the stored phase. The latest changes happen at `now_s`."""
         now_ms, services = EPOCH_MS + round(now_s * 1000), list(self.services.values())
         for service in services:
             self._judge(service, now_ms)
         self.progress = self.reader.evaluate(services, self.tasks, now_ms=now_ms + self._skew_ms)
         status = exit_status(self.progress)
-        assert status is None or {service.outcome for service in services} <= OUTCOMES[status]
+        assert status is None or {service.rollout_phase for service in services} <= PHASES[status]
         return status
 
     def _judge(self, service: Service, now_ms: int) -> None:
@@ -117,7 +117,7 @@ def test_only_an_update_tolerates_failed_slots(*, is_later: bool) -> None:
     stack.end("web")
     stack.end("web")
     status = judge(Evidence(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1))
-    assert status.outcome == (objects.RELEASE_OUTCOME_FAILED if is_later else objects.RELEASE_OUTCOME_SUCCEEDED)
+    assert status.phase == (objects.ROLLOUT_PHASE_FAILED if is_later else objects.ROLLOUT_PHASE_SUCCEEDED)
 
 
 def test_an_update_is_waited_out() -> None:

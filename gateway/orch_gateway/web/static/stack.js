@@ -20,12 +20,12 @@ const StackChanges = onDemand(() => import("./editor.js"), "StackChanges");
 const SHOWN_MARKS = 30;
 const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
 
-const BAD_OUTCOMES = ["failed", "paused", "rolled back"];
+const BAD_STATUSES = ["failed", "paused", "rolled back"];
 
 const stackProblems = (name) => problems.value.filter((problem) => problem.stacks.includes(name));
 
 /** The user can do nothing about a monitor period, so it is not worth a word of its own. */
-const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "in progress" : outcome);
+const statusOf = ({ status }) => (status === "monitored" ? "in progress" : status);
 
 /** A link to an editor, for those who may deploy. */
 export const DeployLink = ({ to = "#/deploy", label = "Deploy a stack" }) =>
@@ -95,7 +95,7 @@ export function Stack({ name, tab = "" }) {
     <p class="lead">
       ${stack.team && `Owned by team ${stack.team}. `}
       Version ${current.number}, deployed${author} <${Age} at=${current.at} /> ago:${" "}
-      ${stack.removing ? "being removed" : outcomeOf(current)}. ${current.message && html`<q>${current.message}</q>`}
+      ${stack.removing ? "being removed" : statusOf(current)}. ${current.message && html`<q>${current.message}</q>`}
     </p>
     <${ProblemCards} problems=${stackProblems(stack.name)} />
     <nav class="tabs" aria-label="Parts of the stack">${Object.entries(tabs).map(tabLink)}</nav>
@@ -146,13 +146,13 @@ function History({ stack }) {
     <th scope="row">${version.number}</th>
     <td><${Age} at=${version.at} /> ago</td>
     <td>${version.author}</td>
-    <td class=${BAD_OUTCOMES.includes(version.outcome) ? "bad" : null}>${outcomeOf(version)}</td>
+    <td class=${BAD_STATUSES.includes(version.status) ? "bad" : null}>${statusOf(version)}</td>
     <td class="tag images">
       ${version.images.map(image)}${version.moreImages > 0 && html`<div>and ${version.moreImages} more</div>`}
     </td>
     <td class="note">${version.message}</td>
     <td class="end">${index === 0 ? html`<span class="dim">current</span>` : rollBack(version)}</td>
   </tr>`;
-  const columns = ["version", "deployed", "by", "outcome", "images", "message", ["action", "sr"]];
+  const columns = ["version", "deployed", "by", "status", "images", "message", ["action", "sr"]];
   return html`<${Table} label="Versions" class="versions" columns=${columns}>${stack.versions.map(row)}<//>`;
 }

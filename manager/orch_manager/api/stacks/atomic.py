@@ -80,7 +80,7 @@ class AtomicRollbacks:
         now_ms = self._clock.unix_ms()
         if version.atomic.HasField("failure"):
             await self._roll_back(stack, is_informed=is_informed)
-        elif version.outcome in UNSUCCESSFUL or (is_informed and is_overdue(version, now_ms)):
+        elif version.phase in UNSUCCESSFUL or (is_informed and is_overdue(version, now_ms)):
             failure = failure_of(self._store, stack)
             failure.at_unix_ms = now_ms
             await self._note(stack, AtomicRelease(failure=failure))

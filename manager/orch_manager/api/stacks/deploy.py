@@ -38,7 +38,7 @@ from orch_manager.releases.kept_guards import kept_guard_warnings
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
-from orch_manager.releases.service_outcomes import retry_if_unwell
+from orch_manager.releases.service_phases import retry_if_unwell
 from orch_manager.releases.stack_versions import last_that_ran
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
@@ -55,9 +55,9 @@ from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
-    RELEASE_OUTCOME_IN_PROGRESS,
-    RELEASE_OUTCOME_ROLLED_BACK,
-    RELEASE_OUTCOME_SUCCEEDED,
+    ROLLOUT_PHASE_IN_PROGRESS,
+    ROLLOUT_PHASE_ROLLED_BACK,
+    ROLLOUT_PHASE_SUCCEEDED,
     Config,
     Network,
     Node,
@@ -195,7 +195,7 @@ class DeploymentPlanner:
         if not self._request.atomic_timeout_ms:
             return
         for item in (*self._result.creates, *self._result.updates):
-            if isinstance(item, Service) and is_stopped(item) and item.outcome == RELEASE_OUTCOME_IN_PROGRESS:
+            if isinstance(item, Service) and is_stopped(item) and item.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS:
                 why = f"{name_of(item)} is stopped, so an atomic deploy cannot tell whether it works"
                 raise FailedPrecondition(
                     self._what, why, f"leave out --atomic, or run orch stack start {self._spec.name}"
@@ -237,7 +237,7 @@ class DeploymentPlanner:
 
     def _is_new_attempt(self, current: StackVersion) -> bool:
         """Returns whether a request needs a version of its own, even if it changes nothing."""
-        if current.outcome == RELEASE_OUTCOME_ROLLED_BACK or current.atomic.HasField("failure"):
+        if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
             return True  # that version has been given up
         return bool(self._request.atomic_timeout_ms) and not version_has_run(current) and not self._is_retry
 
@@ -429,10 +429,10 @@ class DeploymentPlanner:
             # A rollback runs no job, but the abandoned release may have started a run with this same spec. That run may
             # finish if it has had no trouble (`trial.cause`). One that still waits, has crashed or has no node is
             # marked as completed, so that it gets no further task.
-            is_working = current.outcome == RELEASE_OUTCOME_IN_PROGRESS and not (
+            is_working = current.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS and not (
                 is_waiting(current) or is_stopped(current) or current.trial.cause
             )
-            if current.outcome != RELEASE_OUTCOME_SUCCEEDED and not is_working:
+            if current.rollout_phase != ROLLOUT_PHASE_SUCCEEDED and not is_working:
                 skip_run(edited, self._now_ms)
             if edited != current:
                 self._same_spec_updates.append(edited)

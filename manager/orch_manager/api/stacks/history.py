@@ -11,12 +11,12 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
-    RELEASE_OUTCOME_CANARY,
-    RELEASE_OUTCOME_IN_PROGRESS,
-    RELEASE_OUTCOME_MONITORED,
-    RELEASE_OUTCOME_ROLLED_BACK,
-    RELEASE_OUTCOME_SUCCEEDED,
-    RELEASE_OUTCOME_SUPERSEDED,
+    ROLLOUT_PHASE_CANARY,
+    ROLLOUT_PHASE_IN_PROGRESS,
+    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_ROLLED_BACK,
+    ROLLOUT_PHASE_SUCCEEDED,
+    ROLLOUT_PHASE_SUPERSEDED,
     Config,
     Secret,
     Service,
@@ -25,18 +25,18 @@ from orch_proto.objects_pb2 import (
 )
 
 _WHEN_REPLACED = {
-    RELEASE_OUTCOME_IN_PROGRESS: RELEASE_OUTCOME_SUPERSEDED,
-    RELEASE_OUTCOME_CANARY: RELEASE_OUTCOME_SUPERSEDED,
-    RELEASE_OUTCOME_MONITORED: RELEASE_OUTCOME_SUCCEEDED,
+    ROLLOUT_PHASE_IN_PROGRESS: ROLLOUT_PHASE_SUPERSEDED,
+    ROLLOUT_PHASE_CANARY: ROLLOUT_PHASE_SUPERSEDED,
+    ROLLOUT_PHASE_MONITORED: ROLLOUT_PHASE_SUCCEEDED,
 }
 
 
 def push_version(reader: StoreReader, stack: Stack, version: StackVersion) -> None:
     """Makes a version the stack's current one, and drops the oldest versions that exceed the limits."""
     if stack.current.number:
-        if version.restored_version and stack.current.outcome in (RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_CANARY):
-            stack.current.outcome = RELEASE_OUTCOME_ROLLED_BACK
-        stack.current.outcome = _WHEN_REPLACED.get(stack.current.outcome, stack.current.outcome)
+        if version.restored_version and stack.current.phase in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_CANARY):
+            stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
+        stack.current.phase = _WHEN_REPLACED.get(stack.current.phase, stack.current.phase)
         services = {name_of(service): service for service in reader.find(Service, stack_id=stack.id)}
         for spec in stack.current.spec.services:
             if runs_once(spec, services.get(spec.annotations.name)):

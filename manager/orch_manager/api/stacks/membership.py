@@ -18,7 +18,7 @@ from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import ROLLBACK_STATES, is_in_release
 from orch_proto import defaults
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Config, Login, Network, Secret, Service, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, Config, Login, Network, Secret, Service, Stack
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -145,12 +145,12 @@ class StackMembership:
         if is_undone and isinstance(old, Service) and is_in_release(old):
             stack.current.keeps_retiring = True
         stack.current.deployed_at_unix_ms = now_ms
-        if stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
-            stack.current.ClearField("outcome")
+        if stack.current.phase != ROLLOUT_PHASE_ROLLED_BACK:
+            stack.current.ClearField("phase")
         if request.is_rollback and isinstance(new, Service):
             others = filter(is_in_release, transaction.find(Service, stack_id=stack.id))
             if any(is_stranded(other, new) for other in others):
-                stack.current.outcome = RELEASE_OUTCOME_ROLLED_BACK
+                stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
         amend(transaction, stack.current, new or item, is_removed=new is None)
         spec = stack.current.spec
         if new is None:

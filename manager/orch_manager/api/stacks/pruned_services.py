@@ -12,7 +12,7 @@ from orch_manager.releases.retirement import as_removed, is_worth_keeping, stop_
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_SUCCEEDED, Service, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_SUCCEEDED, Service, Stack
 from orch_rpc.errors import PolicyRefusal
 
 
@@ -22,9 +22,9 @@ def prune_services(
     """Retires or removes each pruned service. `result` already has the other services of the deploy."""
     written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
     useful = [service for service in pruned if is_worth_keeping(reader, service)]
-    if not any(service.outcome == RELEASE_OUTCOME_IN_PROGRESS for service in written):
+    if not any(service.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS for service in written):
         # This deploy tries nothing new, but it may repeat one that has not succeeded.
-        is_open = stack.current.outcome != RELEASE_OUTCOME_SUCCEEDED
+        is_open = stack.current.phase != ROLLOUT_PHASE_SUCCEEDED
         useful = [service for service in useful if service.is_retiring and is_open]
     reasons = stop_first_reasons(reader, useful, written)
     retiring = {service.id: service for service in useful if service.id not in reasons}

@@ -31,9 +31,9 @@ from orch_proto import defaults
 from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import (
-    RELEASE_OUTCOME_CANARY,
-    RELEASE_OUTCOME_IN_PROGRESS,
-    RELEASE_OUTCOME_MONITORED,
+    ROLLOUT_PHASE_CANARY,
+    ROLLOUT_PHASE_IN_PROGRESS,
+    ROLLOUT_PHASE_MONITORED,
     Node,
     Service,
     Volume,
@@ -49,7 +49,7 @@ _STOPPED_USERS: Final = "STOPPED_USERS"
 #: Each volume takes two of its node's transfers, and no caller gets all of those.
 _AT_ONCE: Final = defaults.VOLUME_TRANSFERS // 4
 _POLL_S: Final = 1.0
-_UNFINISHED: Final = (RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_CANARY)
+_UNFINISHED: Final = (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORED, ROLLOUT_PHASE_CANARY)
 
 
 def is_conversion(reader: StoreReader, request: VolumeTransfer) -> bool:
@@ -178,7 +178,7 @@ def _releasing(reader: StoreReader, copy: VolumeCopy) -> Iterator[Service]:
     for user in filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks})):
         stack = reader.find(Service, stack_id=user.stack_id) if user.stack_id else [user]
         for service in stack:
-            if service.outcome in _UNFINISHED and not is_stopped(service) and not is_standalone(service):
+            if service.rollout_phase in _UNFINISHED and not is_stopped(service) and not is_standalone(service):
                 yield service
 
 

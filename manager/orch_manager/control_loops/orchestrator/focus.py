@@ -327,7 +327,7 @@ def _may_stay(task: Task, context: ServiceContext) -> bool:
 
 
 def _is_given_up(tasks: Sequence[Task], service: Service) -> bool:
-    """Returns whether scaling down has removed a slot that will not be filled again, and has no say in the outcome."""
+    """Returns whether scaling down has removed a slot that will not be filled again, and that no longer counts."""
     is_removed = all(
         task.desired_state == task_states.REMOVE and task.status.state not in EXIT_STATES for task in tasks
     )

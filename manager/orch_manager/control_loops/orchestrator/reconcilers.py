@@ -23,7 +23,7 @@ from orch_manager.control_loops.orchestrator.decisions import Decisions, Service
 from orch_manager.control_loops.orchestrator.turn import Turn
 from orch_manager.releases.completed_work import counts_as_server_ms, has_just_completed, may_complete
 from orch_manager.releases.revision_choice import serving_service
-from orch_manager.releases.service_outcomes import needs_evaluation, record_rollout_status
+from orch_manager.releases.service_phases import needs_evaluation, record_rollout_status
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of

@@ -21,7 +21,7 @@ from orch_model.services.autoscale import set_autoscaled, was_autoscaled
 from orch_model.services.modes import desired_tasks, routes_to_tasks
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_waiting
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Service, Task
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, ROLLOUT_PHASE_SUCCEEDED, Service, Task
 
 #: How often a service that is due is checked while it waits for reports or tasks.
 _RECHECK_S: Final = 1.0
@@ -99,7 +99,7 @@ def _may_become_idle(service: Service) -> bool:
         return False
     if is_waiting(service):  # the end of the wait wakes it
         return has_fallback(service) and routes_to_tasks(service.previous.spec)
-    return service.outcome == RELEASE_OUTCOME_SUCCEEDED and service.update_status.state not in UNFINISHED
+    return service.rollout_phase == ROLLOUT_PHASE_SUCCEEDED and service.update_status.state not in UNFINISHED
 
 
 def _has_settled(transaction: Transaction, service: Service) -> bool:

@@ -18,14 +18,14 @@ from orch_manager.control_loops.orchestrator.decisions import (
 from orch_manager.releases.pods import added_sidecars, as_given_up, rollback_obstacle, rollout_members
 from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volumes
 from orch_manager.releases.rollback import with_automatic_rollback
-from orch_manager.releases.stack_outcomes import set_outcome
+from orch_manager.releases.stack_phases import set_phase
 from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import has_fallback, is_waiting, without_new_revision
 from orch_model.services.standalone_runs import carry_over
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
 
 
@@ -156,7 +156,7 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
         stack = transaction.get(Stack, service.stack_id)
         if stack is not None and not service.is_retiring:  # a retiring service is not part of the current version
-            set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
+            set_phase(transaction, stack, ROLLOUT_PHASE_ROLLED_BACK)
     else:
         edited = copy_of(current)
         edited.update_status.state = change.state

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from orch_proto import defaults
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED
 from support.agent.guard_harness import basic
 from support.cluster.playground_driver import Playground, Result, unique_subnet, wait_for
 from support.cluster.route_lab import Lab, route_lab, service
@@ -91,7 +91,7 @@ def test_guards_outlast_dockers_commands_and_a_restore(tmp_path: Path, busybox: 
         return result
 
     def has_succeeded() -> bool:
-        return all(each.outcome == RELEASE_OUTCOME_SUCCEEDED for each in playground.services().values())
+        return all(each.rollout_phase == ROLLOUT_PHASE_SUCCEEDED for each in playground.services().values())
 
     def admitted() -> set[str]:
         with suppress(OSError):

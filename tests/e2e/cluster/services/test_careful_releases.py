@@ -18,7 +18,7 @@ import pytest
 
 from orch_cli.errors import EXIT_ERROR, EXIT_ROLLED_BACK
 from orch_model.services.releases import UNFINISHED
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, UPDATE_STATE_ROLLBACK_COMPLETED
 from support.cluster.migrating_app import build_images
 from support.cluster.playground_driver import ORCH, Playground, Result, unique_subnet, wait_for
@@ -191,7 +191,9 @@ def test_a_rollback_after_a_migration(shop: Playground) -> None:
     with losing_no_request(shop, then_serves=FIRST):
         deploy(shop, release(tag="2"))
         wait_for(
-            lambda: shop.services()["shop_web"].outcome == RELEASE_OUTCOME_SUCCEEDED, "a successful rollout", LIMIT_S
+            lambda: shop.services()["shop_web"].rollout_phase == ROLLOUT_PHASE_SUCCEEDED,
+            "a successful rollout",
+            LIMIT_S,
         )
         assert serves_only(shop, "2:8000")
         shop.orch("stack", "rollback", "shop", limit_s=LIMIT_S)

@@ -101,8 +101,8 @@ class Deploy(Operation):
         if self.unattended:
             await ChangeLeader().run(world)
             await asyncio.sleep(TIMEOUT_S + 20)
-            outcome = (await world.history())[deployment.version]
-            has_failed = outcome not in ("succeeded", "canary")
+            status = (await world.history())[deployment.version]
+            has_failed = status not in ("succeeded", "canary")
             restored = deployment.last_good_version if has_failed else 0
             text = "\n".join(change_lines(deployment.changes))
             return await self._note_rollback(world, deployment, Result(text=text, restored=restored))

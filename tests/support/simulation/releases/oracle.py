@@ -243,18 +243,18 @@ def goes_as_far_as_asked(story: Story) -> Iterator[str]:
 def statuses_agree(story: Story) -> Iterator[str]:
     """Exit status, history and status agree with each other, and with what the programs did."""
     result, now = story.last.result, story.now
-    outcome = now.history.get(result.version)
-    if outcome and result.status == "done" and outcome != "succeeded":
-        yield f"exit status 0, but the history says {outcome}"
+    status = now.history.get(result.version)
+    if status and result.status == "done" and status != "succeeded":
+        yield f"exit status 0, but the history says {status}"
     # A command that changes nothing reports how the stack is now, and cannot undo an earlier success.
     had_succeeded = story.last.before.history.get(result.version) == "succeeded"
     lacks_replicas = len(now.good_sites) < min(story.counts)
     has_failed = result.status in ("failed", "timed out") and len(story.recent) == 1
-    if outcome == "succeeded" and has_failed and not (had_succeeded and lacks_replicas):
+    if status == "succeeded" and has_failed and not (had_succeeded and lacks_replicas):
         yield "the command failed, but the history says succeeded"
     is_scaled_to_zero = 0 in story.counts and not now.of("site")  # its requests do fail
     is_critical = any(each.severity.name == "CRITICAL" and each.name == story.world.site for each in now.problems)
-    if outcome and result.status == "done" and story.last.file.is_good and is_critical and not is_scaled_to_zero:
+    if status and result.status == "done" and story.last.file.is_good and is_critical and not is_scaled_to_zero:
         yield "exit status 0, but the status is critical"
     for number, file in story.world.versions.items():
         cannot_work = file.migration != "completes" or file.program not in ("good", "answers 500")
@@ -293,7 +293,7 @@ def rollback_restores(story: Story) -> Iterator[str]:
     # Which version is "the last" is only beyond dispute for the first rollback.
     if any(each.result.restored or each.did(ops.RollBackService, ops.Scale) for each in story.steps[:-1]):
         return
-    succeeded = [versions[number] for number, outcome in sorted(step.before.history.items()) if outcome == "succeeded"]
+    succeeded = [versions[number] for number, status in sorted(step.before.history.items()) if status == "succeeded"]
     if step.did(ops.RollBackStack) and step.operation == ops.RollBackStack():
         earlier = [file for file in succeeded if file != story.steps[-2].file]
         if earlier[-1:] != [step.file]:

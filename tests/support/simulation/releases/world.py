@@ -36,7 +36,7 @@ class View:
     #: The entrances that send some requests to a port on which nothing listens.
     misdirected: frozenset[str] = frozenset()
     proxy_protocol: bool = False
-    #: The outcomes that `orch stack history` prints, by version.
+    #: The statuses that `orch stack history` prints, by version.
     history: dict[int, str] = field(default_factory=dict)
     problems: list[ClusterProblem] = field(default_factory=list)
     #: Whom the nodes let use the route. An empty entry stands for everyone.
@@ -127,7 +127,7 @@ class World(Cluster):
         rows = history_rows(await self.api.stacks.history("shop"), in_full=False)
         for row in rows:
             self.versions.setdefault(int(row["Version"]), replace(self.file, is_mixed=True))
-        return {int(row["Version"]): row["Outcome"] for row in rows}
+        return {int(row["Version"]): row["Status"] for row in rows}
 
     async def look(self) -> View:
         nodes = [node for node in self.nodes if node.connected]

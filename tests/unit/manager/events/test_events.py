@@ -4,7 +4,7 @@ import pytest
 
 from orch_manager.events.derivation import EventDeriver, _task_facts
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Stack, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Stack, Task
 from orch_proto.types_pb2 import TaskStatus
 
 
@@ -42,5 +42,5 @@ def test_a_memory_kill_says_so_once() -> None:
 
 def test_a_stack_without_services_has_not_succeeded_yet() -> None:
     """`docker stack deploy` creates the networks first."""
-    stack = Stack(id="s", current={"number": 1, "outcome": RELEASE_OUTCOME_SUCCEEDED})
+    stack = Stack(id="s", current={"number": 1, "phase": ROLLOUT_PHASE_SUCCEEDED})
     assert [action for level, action, _ in EventDeriver()._stack_facts(Stack(), stack) if level] == ["deployed"]

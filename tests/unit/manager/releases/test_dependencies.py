@@ -12,7 +12,7 @@ from orch_manager.control_loops.orchestrator.decisions import Create, ServiceCon
 from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacle, restarts_with, start_waiting
 from orch_manager.releases.revision_choice import serving_service
-from orch_manager.releases.service_outcomes import only_needs_time
+from orch_manager.releases.service_phases import only_needs_time
 from orch_manager.releases.stops import with_start_checked
 from orch_manager.state import task_states
 from orch_model.services.modes import slot_of
@@ -233,20 +233,20 @@ def starting(*dependencies: Dependency) -> Service:
 
 
 @pytest.mark.parametrize(
-    ("outcome", "state", "waits"),
+    ("phase", "state", "waits"),
     [
-        (objects.RELEASE_OUTCOME_IN_PROGRESS, task_states.STARTING, True),
-        (objects.RELEASE_OUTCOME_SUCCEEDED, task_states.RUNNING, True),
-        (objects.RELEASE_OUTCOME_FAILED, task_states.STARTING, False),
-        (objects.RELEASE_OUTCOME_SUCCEEDED, None, False),
+        (objects.ROLLOUT_PHASE_IN_PROGRESS, task_states.STARTING, True),
+        (objects.ROLLOUT_PHASE_SUCCEEDED, task_states.RUNNING, True),
+        (objects.ROLLOUT_PHASE_FAILED, task_states.STARTING, False),
+        (objects.ROLLOUT_PHASE_SUCCEEDED, None, False),
     ],
 )
 def test_a_start_waits_only_for_a_migration_that_is_making_progress(
-    outcome: objects.ReleaseOutcome.ValueType, state: int | None, *, waits: bool
+    phase: objects.RolloutPhase.ValueType, state: int | None, *, waits: bool
 ) -> None:
     """A migration that has failed or has no task would keep the stable revision down for ever."""
     db, web = service("db"), starting(on(COMPLETED))
-    db.outcome, db.spec.task.restart.condition = outcome, RestartCondition.RESTART_CONDITION_NONE
+    db.rollout_phase, db.spec.task.restart.condition = phase, RestartCondition.RESTART_CONDITION_NONE
     tasks = [task(1, state)] if state else []
     for each in tasks:
         each.service_id = db.id
@@ -255,20 +255,20 @@ def test_a_start_waits_only_for_a_migration_that_is_making_progress(
 
 
 @pytest.mark.parametrize(
-    ("outcome", "waits"),
+    ("phase", "waits"),
     [
-        (objects.RELEASE_OUTCOME_IN_PROGRESS, True),
-        (objects.RELEASE_OUTCOME_FAILED, False),
-        (objects.RELEASE_OUTCOME_PAUSED, False),
+        (objects.ROLLOUT_PHASE_IN_PROGRESS, True),
+        (objects.ROLLOUT_PHASE_FAILED, False),
+        (objects.ROLLOUT_PHASE_PAUSED, False),
     ],
 )
 def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
-    outcome: objects.ReleaseOutcome.ValueType, *, waits: bool
+    phase: objects.RolloutPhase.ValueType, *, waits: bool
 ) -> None:
     """Its successor does not work, so nothing else would serve."""
     web = starting()
     web.stack_id, web.is_retiring = "shop", True
-    state = state_of(web, Stack(id="shop", current={"outcome": outcome}))
+    state = state_of(web, Stack(id="shop", current={"phase": phase}))
     assert with_start_checked(state, web, lambda _name: None).HasField("wait") == waits
 
 
@@ -276,7 +276,7 @@ def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
     "change",
     [
         Service(stopped_since_unix_ms=1),
-        Service(outcome=objects.RELEASE_OUTCOME_PAUSED),
+        Service(rollout_phase=objects.ROLLOUT_PHASE_PAUSED),
         Service(wait={"message": "waits"}),
         Service(fault="a bug"),
         Service(trial={"cause": objects.CAUSE_CRASH_LOOP}),

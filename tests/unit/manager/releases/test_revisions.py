@@ -14,7 +14,7 @@ from orch_manager.releases.revision_choice import Reach, revision_for
 from orch_manager.releases.revisions import revise
 from orch_manager.releases.rollback import note_restored_release, with_automatic_rollback
 from orch_model.services.revisions import has_fallback, is_stable
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, TASK_STATE_RUNNING
 from support.manager.states import state_of
@@ -102,7 +102,9 @@ def test_a_service_that_hands_over_its_last_route_gets_time_to_finish_its_reques
     """Its tasks stay reachable for a while, counted from the moment at which the other service has taken the route."""
     route = {"host": "shop.test", "port": 80}
     old = Service(id="old", stack_id="shop", entrances=[{"route": route, "is_given": True}])
-    new = Service(id="new", stack_id="shop", spec={"endpoint": {"routes": [route]}}, outcome=RELEASE_OUTCOME_SUCCEEDED)
+    new = Service(
+        id="new", stack_id="shop", spec={"endpoint": {"routes": [route]}}, rollout_phase=ROLLOUT_PHASE_SUCCEEDED
+    )
     (changed,) = move_entrances(state_of(old, new), "shop", [], 1234)
     assert (changed.id, list(changed.entrances), changed.unrouted_at_unix_ms) == ("old", [], 1234)
 
@@ -113,7 +115,7 @@ def test_the_built_images_of_a_service_and_of_its_rollback_are_needed() -> None:
     service = updated()
     service.previous.spec.task.container.image_digest, service.spec.task.container.image_digest = old, new
     assert set(local_images(state_of(service))) == {new}
-    service.previous.outcome = RELEASE_OUTCOME_SUCCEEDED
+    service.previous.phase = ROLLOUT_PHASE_SUCCEEDED
     assert set(local_images(state_of(service))) == {old, new}
     service.pending_delete = True
     assert not local_images(state_of(service))

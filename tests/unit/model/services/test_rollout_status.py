@@ -33,16 +33,16 @@ def rollout_status(service: Service, *tasks: Task) -> RolloutStatus:
 
 
 @pytest.mark.parametrize(
-    ("stage", "for_ms", "outcome"),
+    ("stage", "for_ms", "phase"),
     [
-        (types.CANARY_STAGE_WAITING, MONITOR_MS, objects.RELEASE_OUTCOME_CANARY),
-        (types.CANARY_STAGE_WAITING, MONITOR_MS - 1, objects.RELEASE_OUTCOME_IN_PROGRESS),
-        (types.CANARY_STAGE_STARTING, MONITOR_MS, objects.RELEASE_OUTCOME_IN_PROGRESS),
+        (types.CANARY_STAGE_WAITING, MONITOR_MS, objects.ROLLOUT_PHASE_CANARY),
+        (types.CANARY_STAGE_WAITING, MONITOR_MS - 1, objects.ROLLOUT_PHASE_IN_PROGRESS),
+        (types.CANARY_STAGE_STARTING, MONITOR_MS, objects.ROLLOUT_PHASE_IN_PROGRESS),
     ],
 )
-def test_canaries_are_ready_once_all_have_started_and_lasted(stage: Any, for_ms: int, outcome: Any) -> None:
+def test_canaries_are_ready_once_all_have_started_and_lasted(stage: Any, for_ms: int, phase: Any) -> None:
     """Otherwise `orch deploy` would offer to promote a canary that is about to crash."""
-    assert rollout_status(updating(canary=stage), running(for_ms, slot=1)).outcome == outcome
+    assert rollout_status(updating(canary=stage), running(for_ms, slot=1)).phase == phase
 
 
 def test_a_passed_health_check_shortens_the_monitoring_period_only_for_a_canary() -> None:
@@ -64,7 +64,5 @@ def test_a_node_that_a_global_update_has_skipped_counts_only_for_itself() -> Non
     getattr(service.spec.mode, "global").SetInParent()
     service.global_nodes = 2
     skipped = running(MONITOR_MS, spec_version=1, node_id="paused")
-    assert rollout_status(service, skipped, running(0, node_id="a")).outcome == objects.RELEASE_OUTCOME_IN_PROGRESS
-    assert (
-        rollout_status(service, skipped, running(MONITOR_MS, node_id="a")).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
-    )
+    assert rollout_status(service, skipped, running(0, node_id="a")).phase == objects.ROLLOUT_PHASE_IN_PROGRESS
+    assert rollout_status(service, skipped, running(MONITOR_MS, node_id="a")).phase == objects.ROLLOUT_PHASE_SUCCEEDED

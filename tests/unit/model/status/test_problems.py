@@ -426,12 +426,12 @@ def test_a_failed_deploy_is_offered_a_rollback_only_to_a_version_that_worked() -
     """A paused deploy counts as failed if the paused service has no stable revision of its own to return to."""
     snapshot = in_stack(restarting())
     stack, service = snapshot.stacks["k"], snapshot.services["s"]
-    stack.current.outcome = objects.RELEASE_OUTCOME_FAILED
+    stack.current.phase = objects.ROLLOUT_PHASE_FAILED
     assert "stack/shop/deploy" not in by_key(snapshot)
-    stack.history.add(number=1, outcome=objects.RELEASE_OUTCOME_SUCCEEDED, spec={"services": [service.spec]})
+    stack.history.add(number=1, phase=objects.ROLLOUT_PHASE_SUCCEEDED, spec={"services": [service.spec]})
     problem = by_key(snapshot)["stack/shop/deploy"]
     assert (problem.caused_by, problem.command) == ("service/web/crash", "orch stack rollback shop")
-    stack.current.outcome, service.update_status.state = objects.RELEASE_OUTCOME_PAUSED, types.UPDATE_STATE_PAUSED
+    stack.current.phase, service.update_status.state = objects.ROLLOUT_PHASE_PAUSED, types.UPDATE_STATE_PAUSED
     assert "stack/shop/deploy" in by_key(snapshot)
     service.stable_revision = 1
     assert "stack/shop/deploy" not in by_key(snapshot)

@@ -17,7 +17,7 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
     NODE_STATE_DOWN,
-    RELEASE_OUTCOME_SUCCEEDED,
+    ROLLOUT_PHASE_SUCCEEDED,
     FailingRoute,
     Service,
     Stack,
@@ -146,7 +146,7 @@ def test_a_recent_update_is_not_blamed_for_the_outage_of_a_database() -> None:
     """Its rollback would undo a good release, and change nothing."""
     snapshot = failing()
     web = snapshot.services["s"]
-    web.previous.outcome = RELEASE_OUTCOME_SUCCEEDED
+    web.previous.phase = ROLLOUT_PHASE_SUCCEEDED
     web.update_status.started_at_unix_ms = NOW - MINUTE
     web.failing_routes[0].spec_versions.append(web.spec_version)
     (alone,) = request_problems(snapshot)

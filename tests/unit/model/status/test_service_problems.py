@@ -181,7 +181,7 @@ def test_a_paused_update_is_offered_a_rollback_only_after_a_failure() -> None:
     """If the user has paused the update, the command resumes it."""
     snapshot = healthy()
     service = snapshot.services["s"]
-    service.update_status.state, service.previous.outcome = types.UPDATE_STATE_PAUSED, objects.RELEASE_OUTCOME_SUCCEEDED
+    service.update_status.state, service.previous.phase = types.UPDATE_STATE_PAUSED, objects.ROLLOUT_PHASE_SUCCEEDED
     assert only(snapshot).repair == Repair(RepairKind.ROLL_BACK_SERVICE, "web")
     service.update_status.paused_by = "alice"
     assert (only(snapshot).repair, only(snapshot).command) == (None, "orch service resume web")
@@ -203,7 +203,7 @@ def test_a_long_wait_for_a_healthy_dependency_is_a_warning_except_during_a_canar
     assert not by_key(snapshot)
     later = replace(snapshot, now_unix_ms=NOW + 60 * MINUTE)
     assert (only(later).key, only(later).severity) == ("service/api/dependency", Severity.WARNING)
-    later.stacks["k"].current.outcome = objects.RELEASE_OUTCOME_CANARY
+    later.stacks["k"].current.phase = objects.ROLLOUT_PHASE_CANARY
     assert not by_key(later)
 
 

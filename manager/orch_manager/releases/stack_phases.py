@@ -13,58 +13,58 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.releases import is_in_release
 from orch_proto import objects_pb2 as objects
-from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack
+from orch_proto.objects_pb2 import RolloutPhase, Service, Stack
 
 #: A version has the first of these that one of its services has.
 _WORST_FIRST: Final = (
-    objects.RELEASE_OUTCOME_FAILED,
-    objects.RELEASE_OUTCOME_PAUSED,
-    objects.RELEASE_OUTCOME_CANARY,  # the services that depend on it stay in progress
-    objects.RELEASE_OUTCOME_IN_PROGRESS,
-    objects.RELEASE_OUTCOME_MONITORED,
-    objects.RELEASE_OUTCOME_SUCCEEDED,
+    objects.ROLLOUT_PHASE_FAILED,
+    objects.ROLLOUT_PHASE_PAUSED,
+    objects.ROLLOUT_PHASE_CANARY,  # the services that depend on it stay in progress
+    objects.ROLLOUT_PHASE_IN_PROGRESS,
+    objects.ROLLOUT_PHASE_MONITORED,
+    objects.ROLLOUT_PHASE_SUCCEEDED,
 )
-_FINAL: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_ROLLED_BACK)
+_FINAL: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_ROLLED_BACK)
 
 
-class StackOutcomeRecorder:
-    """The control loop that derives the outcome of a stack's current version from those of its services."""
+class StackPhaseRecorder:
+    """The control loop that derives the phase of a stack's current version from those of its services."""
 
     def __init__(self) -> None:
         self._dirty: dict[str, None] = {}
 
     def reset(self, reader: StoreReader) -> None:
-        """Queues the stacks whose outcome can still change."""
-        self._dirty = {stack.id: None for stack in reader.all(Stack) if stack.current.outcome not in _FINAL}
+        """Queues the stacks whose phase can still change."""
+        self._dirty = {stack.id: None for stack in reader.all(Stack) if stack.current.phase not in _FINAL}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Queues a stack that was deployed, or that has a service with a new outcome."""
+        """Queues a stack that was deployed, or that has a service with a new phase."""
         if isinstance(new, Stack) and (
-            new.current.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS or new.current.atomic.refusal
+            new.current.phase == objects.ROLLOUT_PHASE_IN_PROGRESS or new.current.atomic.refusal
         ):
             self._dirty[object_id] = None
-        elif kind is Service and isinstance(old, Service) and old.outcome != getattr(new, "outcome", None):
+        elif kind is Service and isinstance(old, Service) and old.rollout_phase != getattr(new, "rollout_phase", None):
             self._dirty[old.stack_id] = None
 
     def has_work(self) -> bool:
-        """Returns whether an outcome may have changed."""
+        """Returns whether a phase may have changed."""
         return bool(self._dirty)
 
     def step(self, transaction: Transaction) -> int | None:
-        """Stores the outcomes that have changed."""
+        """Stores the phases that have changed."""
         for stack_id in list(self._dirty):
             if not transaction.has_room():
                 break
             del self._dirty[stack_id]
             stack = transaction.get(Stack, stack_id)
-            if stack is not None and stack.current.outcome not in _FINAL:
+            if stack is not None and stack.current.phase not in _FINAL:
                 attempt(stack, self._record, transaction, stack)
         return None
 
     def _record(self, transaction: Transaction, stack: Stack) -> None:
         services = transaction.find(Service, stack_id=stack.id)
-        found = {service.outcome for service in services if is_in_release(service)}
-        outcome = min(found, key=_WORST_FIRST.index, default=objects.RELEASE_OUTCOME_SUCCEEDED)
+        found = {service.rollout_phase for service in services if is_in_release(service)}
+        phase = min(found, key=_WORST_FIRST.index, default=objects.ROLLOUT_PHASE_SUCCEEDED)
         if stack.current.atomic.HasField("failure") and is_open(stack):
             return  # its rollback is on the way
         if stack.current.atomic.deadline_unix_ms and only_awaits_promotion(services):
@@ -74,21 +74,21 @@ class StackOutcomeRecorder:
         # After a user has removed or rolled back a service, the retiring ones stay until the next deploy.
         if stack.current.keeps_retiring:
             services = [service for service in services if is_given_up(transaction, service)]
-        if outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not remove_retiring(transaction, services):
+        if phase == objects.ROLLOUT_PHASE_SUCCEEDED and not remove_retiring(transaction, services):
             self._dirty[stack.id] = None  # success is final, so it is stored only after the last removal
         else:
-            set_outcome(transaction, stack, outcome)
+            set_phase(transaction, stack, phase)
 
 
 def is_on_trial(reader: StoreReader, stack_id: str) -> bool:
     """Returns whether a crash of any service fails a stack's current version. Not while a canary waits."""
     stack = reader.get(Stack, stack_id)
-    return stack is not None and stack.current.outcome not in (*_FINAL, objects.RELEASE_OUTCOME_CANARY)
+    return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
 
 
-def set_outcome(transaction: Transaction, stack: Stack, outcome: ReleaseOutcome.ValueType) -> None:
-    """Stores the outcome of a stack's current version."""
-    if outcome != stack.current.outcome and not stack.pending_delete:
+def set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:
+    """Stores the phase of a stack's current version."""
+    if phase != stack.current.phase and not stack.pending_delete:
         edited = copy_of(stack)
-        edited.current.outcome = outcome
+        edited.current.phase = phase
         transaction.stage(edited)

@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_manager.releases.first_batch import HEARTBEAT_CHECK_MS, Heartbeats
 from orch_manager.releases.pods import rollout_members
-from orch_manager.releases.stack_outcomes import is_on_trial
+from orch_manager.releases.stack_phases import is_on_trial
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
@@ -30,14 +30,14 @@ from orch_model.services.vacancies import is_unplaced
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
 
-_GOOD: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED, objects.RELEASE_OUTCOME_CANARY)
+_GOOD: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORED, objects.ROLLOUT_PHASE_CANARY)
 
 
 def needs_evaluation(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is on trial. A crash still counts while the rest of its stack's deploy is under way."""
     if is_standalone(service) or (is_stopped(service) and not service.is_skipped):
         return False
-    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
+    has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
     return not has_worked or (not service.is_retiring and is_on_trial(reader, service.stack_id))
 
 
@@ -52,26 +52,26 @@ def record_rollout_status(
     evidence = _evidence(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
     status = judge(evidence)
     edited = copy_of(service)
-    is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.outcome != status.outcome
+    is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.rollout_phase != status.phase
     if is_new_failure and _others_are_starting(transaction, service):
         # Many programs exit until their database is up, so the crashes so far do not count.
         edited.trial.excused_until_unix_ms = transaction.now_unix_ms
         status = judge(replace(evidence, service=edited))
-    if status.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
-        status = RolloutStatus(objects.RELEASE_OUTCOME_IN_PROGRESS)
+    if status.phase in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
+        status = RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
     heartbeats = Heartbeats(transaction.now_unix_ms, silence_s)
-    if status.outcome in _GOOD and _awaits_heartbeat(transaction, evidence, heartbeats):
+    if status.phase in _GOOD and _awaits_heartbeat(transaction, evidence, heartbeats):
         return transaction.now_unix_ms + HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
-        status = RolloutStatus(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
-    edited.outcome = status.outcome
+        status = RolloutStatus(objects.ROLLOUT_PHASE_FAILED, objects.CAUSE_UNPLACED)
+    edited.rollout_phase = status.phase
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
     if status.cause != service.trial.cause:
         edited.trial.cause = status.cause
         edited.trial.task_id = status.task_id
     # A service without tasks succeeds, but that says nothing about its programs.
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
-    if status.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and can_become_stable:
+    if status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and can_become_stable:
         edited.stable_revision = service.revision
     if edited != service:
         transaction.stage(edited)
@@ -85,11 +85,11 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
     """
     main, *sidecars = rollout_members(transaction, service)
     if main.id != service.id:
-        return main.outcome in _GOOD
+        return main.rollout_phase in _GOOD
     for sidecar in sidecars:
         tasks = transaction.find(Task, service_id=sidecar.id)
         status = judge(_evidence(transaction, sidecar, tasks, transaction.now_unix_ms))
-        if status.outcome not in _GOOD and not is_waiting(sidecar):
+        if status.phase not in _GOOD and not is_waiting(sidecar):
             return False
     return True
 
@@ -142,7 +142,7 @@ def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     """Starts a new trial for a decided service that does not work now. A deploy also checks unchanged services."""
-    if service.outcome not in (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_FAILED):
+    if service.rollout_phase not in (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_FAILED):
         return
     if is_stopped(service):  # its start begins a trial
         return
@@ -153,14 +153,14 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
         return
     retried = copy_of(service)
     start_trial(retried, now_ms)
-    is_well = judge(_evidence(reader, retried, tasks, now_ms)).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+    is_well = judge(_evidence(reader, retried, tasks, now_ms)).phase == objects.ROLLOUT_PHASE_SUCCEEDED
     if not is_well:
         start_trial(service, now_ms)
 
 
 def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task]) -> bool:
     """Recognises the usual case cheaply. Judging every slot would slow down each deploy of a large stack."""
-    if service.outcome != objects.RELEASE_OUTCOME_SUCCEEDED or not is_stable(service) or is_job(service):
+    if service.rollout_phase != objects.ROLLOUT_PHASE_SUCCEEDED or not is_stable(service) or is_job(service):
         return False
     live = list(filter(task_states.should_run, tasks))
     return len(live) == desired_tasks(service) and all(
@@ -191,7 +191,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
     if not crashing.stack_id:
         return False
     for other in reader.find(Service, stack_id=crashing.stack_id):
-        if other.outcome != objects.RELEASE_OUTCOME_IN_PROGRESS or not is_in_release(other):
+        if other.rollout_phase != objects.ROLLOUT_PHASE_IN_PROGRESS or not is_in_release(other):
             continue
         # The members of a pod wait for each other.
         if all(member.id != crashing.id and only_needs_time(reader, member) for member in pod_services(reader, other)):
@@ -202,7 +202,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 def only_needs_time(reader: StoreReader, service: Service) -> bool:
     """Returns whether nothing is known that would keep a service's tasks from starting."""
     is_troubled = service.trial.cause or service.fault
-    is_held_back = is_waiting(service) or is_stopped(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED
+    is_held_back = is_waiting(service) or is_stopped(service) or service.rollout_phase == objects.ROLLOUT_PHASE_PAUSED
     if is_troubled or is_held_back:
         return False
     # The rollout status does not say that a job, or an old task of an update, lacks a working node.
