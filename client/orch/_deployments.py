@@ -16,14 +16,14 @@ from orch_rpc.errors import NotFound
 
 @dataclass(frozen=True)
 class Deployment:
-    """A version of a stack that the cluster has stored. Its tasks may not be running yet."""
+    """A release of a stack that the cluster has stored. Its tasks may not be running yet."""
 
     #: The stack's name.
     name: str
     #: The stack's ID.
     id: str
-    #: The number of the version in the stack's history.
-    version: int
+    #: The number of the release in the stack's history.
+    release: int
     #: The full names of the services that the file declares.
     services: tuple[str, ...]
     #: When the deploy began, in milliseconds since the Unix epoch.
@@ -34,11 +34,11 @@ class Deployment:
     warnings: tuple[str, ...] = ()
     #: The privileges beyond the default policy that its services have because an administrator deployed them.
     grants: Sequence[Grant] = ()
-    #: The last version that ran before this one, which `Stacks.rollback` returns to. 0 if there is none.
-    last_good_version: int = 0
-    #: For a rollback, the version that it has restored.
-    restored_version: int = 0
-    #: Whether the leader returns to `last_good_version` if this version fails.
+    #: The last release that ran before this one, which `Stacks.rollback` returns to. 0 if there is none.
+    last_good_release: int = 0
+    #: For a rollback, the release that it has restored.
+    restored_release: int = 0
+    #: Whether the leader returns to `last_good_release` if this release fails.
     is_atomic: bool = False
 
 
@@ -84,19 +84,19 @@ class StackRemoval:
 
 
 def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: int) -> Deployment:
-    """Returns the version that a deploy or a rollback has stored."""
+    """Returns the release that a deploy or a rollback has stored."""
     services = (each for each in response.changes if each.kind == OBJECT_KIND_SERVICE)
     return Deployment(
         name=name,
         id=response.stack_id,
-        version=response.version,
+        release=response.release,
         services=tuple(change.name for change in services if change.change != CHANGE_KIND_REMOVE),
         started_at_unix_ms=started_at_unix_ms,
         changes=response.changes,
         warnings=tuple(response.warnings),
         grants=response.grants,
-        last_good_version=response.last_good_version if response.last_good_version != response.version else 0,
-        restored_version=response.restored_version,
+        last_good_release=response.last_good_release if response.last_good_release != response.release else 0,
+        restored_release=response.restored_release,
     )
 
 
@@ -114,19 +114,19 @@ def service_version(service: Service, running: set[int]) -> ServiceVersion:
 
 
 def latest_deployment(stack: Stack) -> Deployment:
-    """Returns the current version of a stack. Raises `NotFound` if the stack is being removed."""
+    """Returns the current release of a stack. Raises `NotFound` if the stack is being removed."""
     name = stack.annotations.name
-    version = stack.current
+    release = stack.current
     if stack.pending_delete:
         raise NotFound(f"cannot wait for the stack {name}", "it is being removed")
-    services = tuple(service.annotations.name for service in version.spec.services)
+    services = tuple(service.annotations.name for service in release.spec.services)
     return Deployment(
         name,
         stack.id,
-        version.number,
+        release.number,
         services,
-        version.deployed_at_unix_ms,
-        last_good_version=version.atomic.fallback_version,
-        restored_version=version.restored_version,
-        is_atomic=version.HasField("atomic") and version.phase != ROLLOUT_PHASE_SUCCEEDED,
+        release.deployed_at_unix_ms,
+        last_good_release=release.atomic.fallback_release,
+        restored_release=release.restored_release,
+        is_atomic=release.HasField("atomic") and release.phase != ROLLOUT_PHASE_SUCCEEDED,
     )

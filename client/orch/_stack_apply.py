@@ -108,8 +108,8 @@ async def apply_confirmed(
     if not confirm(risky):
         raise not_granted(request)
     request.confirm_grants = False
-    if response.restored_version:  # The default target may have changed during the question.
-        request.rollback.to_version = response.restored_version
+    if response.restored_release:  # The default target may have changed during the question.
+        request.rollback.to_release = response.restored_release
     return await _apply(connection, request, time.monotonic() + left_s)
 
 

@@ -68,7 +68,7 @@ from orch_proto.control_pb2 import (
     StackRollback,
     StackVolume,
 )
-from orch_proto.objects_pb2 import Stack, StackVersion
+from orch_proto.objects_pb2 import Stack, StackRelease
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import (
     OBJECT_KIND_NETWORK,
@@ -105,7 +105,7 @@ class Stacks(Objects[Stack]):
         timeout_s: float = RELEASE_TIMEOUT_S,
         on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
-        if_version: int | None = None,
+        if_release: int | None = None,
         atomic_timeout_s: float | None = None,
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
@@ -126,9 +126,9 @@ class Stacks(Objects[Stack]):
             confirm: decides whether new root-equivalent privileges on a node are granted. It is called only if
                 there are any: before privileged builds run, and before the services change. Without it, an
                 administrator's deploy grants them.
-            if_version: raise `OutOfDate` unless the stack is at this version. With 0, it must not exist.
+            if_release: raise `OutOfDate` unless the stack is at this release. With 0, it must not exist.
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
-                leader returns to the last version that ran. No client has to wait for that.
+                leader returns to the last release that ran. No client has to wait for that.
 
         Raises:
             StackFileError: the file is not valid.
@@ -148,14 +148,14 @@ class Stacks(Objects[Stack]):
         deadline_s = time.monotonic() + timeout_s
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
-        request.if_version = if_version or 0
-        request.if_absent = if_version == 0
+        request.if_release = if_release or 0
+        request.if_absent = if_release == 0
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
         with locating_refusals(loaded):
             response = await apply_confirmed(self._connection, request, deadline_s, confirm)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
-        has_fallback = deployment.last_good_version not in (0, deployment.version)
+        has_fallback = deployment.last_good_release not in (0, deployment.release)
         return replace(deployment, is_atomic=bool(request.atomic_timeout_ms) and has_fallback)
 
     async def rollback(
@@ -166,42 +166,42 @@ class Stacks(Objects[Stack]):
         force: bool = False,
         keep_secrets: bool = False,
         run_jobs: bool = False,
-        if_version: int = 0,
+        if_release: int = 0,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
     ) -> Deployment:
-        """Deploys an earlier version again, with its images, secrets and configs. Wait for it as for a deploy.
+        """Deploys an earlier release again, with its images, secrets and configs. Wait for it as for a deploy.
 
-        Services that the version lacks are removed. Those that were scaled since keep their replica count.
+        Services that the release lacks are removed. Those that were scaled since keep their replica count.
         Hosts keep their present certificates.
 
         Args:
             stack: a name, or a deploy to undo. That fails if the stack has been deployed again since.
-            to: a version from `history`. By default, the last one that ran before the current one.
-            force: also restore a version that never ran.
+            to: a release from `history`. By default, the last one that ran before the current one.
+            force: also restore a release that never ran.
             keep_secrets: keep the present secrets. Otherwise, a warning names each whose older content returns.
             run_jobs: run its jobs and one-shot tasks again. Otherwise, they count as completed.
-            if_version: the version that the stack must be at.
+            if_release: the release that the stack must be at.
             confirm: as in `deploy`.
 
         Raises:
-            NotFound: there is no such stack or version.
-            FailedPrecondition: there is no version to return to, or something that it needs is gone or forbidden.
+            NotFound: there is no such stack or release.
+            FailedPrecondition: there is no release to return to, or something that it needs is gone or forbidden.
             OutOfDate: the deploy is no longer the latest.
         """
         started_at_unix_ms = now_unix_ms()
         name = stack if isinstance(stack, str) else stack.name
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
-            rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
+            rollback=StackRollback(to_release=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
             request_id=os.urandom(16).hex(),
-            if_version=if_version,
+            if_release=if_release,
         )
         if isinstance(stack, Deployment):
-            request.if_version = stack.version
-            request.rollback.to_version = to or stack.last_good_version
+            request.if_release = stack.release
+            request.rollback.to_release = to or stack.last_good_release
         # A service that a deploy has just pruned keeps its name and ports until its tasks have stopped.
         with suppress(NotFound, Unavailable):  # applying reports these
-            specs = [spec for version in await self.history(name) for spec in version.spec.services]
+            specs = [spec for release in await self.history(name) for spec in release.spec.services]
             await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
         response = await apply_confirmed(self._connection, request, time.monotonic() + APPLY_TIMEOUT_S, confirm)
         return deployment_of(name, response, started_at_unix_ms)
@@ -212,29 +212,29 @@ class Stacks(Objects[Stack]):
         """Returns what `rollback` would change and where new tasks would run. It has the same errors."""
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
-            rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
+            rollback=StackRollback(to_release=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
         )
         with rpc_errors(f"plan the rollback of the stack {name}"):
             return await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
 
-    async def history(self, name: str) -> builtins.list[StackVersion]:
-        """Returns the stored versions of a stack, newest first. Raises `NotFound` if there is no such stack."""
+    async def history(self, name: str) -> builtins.list[StackRelease]:
+        """Returns the stored releases of a stack, newest first. Raises `NotFound` if there is no such stack."""
         stack = await self.get(name)
         return [stack.current, *stack.history]
 
     async def diff(self, name: str, old: int = 0, new: int = 0) -> DiffStackResponse:
-        """Returns the changes from one version of a stack to another, in the form that `plan` has.
+        """Returns the changes from one release of a stack to another, in the form that `plan` has.
 
         Args:
             name: the stack's name.
-            old: by default, the version that `rollback` would restore, or else the current one.
+            old: by default, the release that `rollback` would restore, or else the current one.
             new: by default, what runs.
 
         Raises:
-            NotFound: there is no such stack or version.
+            NotFound: there is no such stack or release.
         """
-        request = DiffStackRequest(name=name, from_version=old, to_version=new)
-        with rpc_errors(f"compare the versions of stack {name}"):
+        request = DiffStackRequest(name=name, from_release=old, to_release=new)
+        with rpc_errors(f"compare the releases of stack {name}"):
             return await self._connection.control.DiffStack(request)
 
     async def service_versions(self, deployment: Deployment) -> dict[str, ServiceVersion]:
@@ -279,8 +279,8 @@ class Stacks(Objects[Stack]):
         An atomic deploy fails when the leader gives it up, which is awaited for up to 45 s beyond the time limit.
 
         Args:
-            stack: the result of `deploy`, or a name. A name stands for the stack's latest version, whoever deployed
-                it, so any rollback since that version was stored gives `Outcome.ROLLED_BACK`.
+            stack: the result of `deploy`, or a name. A name stands for the stack's latest release, whoever deployed
+                it, so any rollback since that release was stored gives `Outcome.ROLLED_BACK`.
             timeout_s: the time limit in seconds.
 
         Raises:
@@ -299,7 +299,7 @@ class Stacks(Objects[Stack]):
             return follow_progress(self._connection, subject, filters, goal, timeout_s=limit_s)
 
         if stack.is_atomic:
-            updates = follow_atomic(follow, partial(self.get, stack.id), stack.version, timeout_s)
+            updates = follow_atomic(follow, partial(self.get, stack.id), stack.release, timeout_s)
         else:
             updates = follow(timeout_s)
         async with aclosing(updates):
@@ -335,7 +335,7 @@ class Stacks(Objects[Stack]):
         """
         deadline_s = time.monotonic() + RELEASE_TIMEOUT_S + APPLY_TIMEOUT_S
         stack = await self.get(deployment.id)
-        while stack.current.number == deployment.version:
+        while stack.current.number == deployment.release:
             if refusal := stack.current.atomic.refusal:
                 advice = "deploy a corrected file, or remove the obstacle and roll back"
                 raise FailedPrecondition(f"cannot roll back stack {deployment.name}", refusal, advice)
@@ -343,18 +343,18 @@ class Stacks(Objects[Stack]):
                 return None
             await asyncio.sleep(POLL_S)
             stack = await self.get(deployment.id)
-        if stack.current.restored_version != deployment.last_good_version:
+        if stack.current.restored_release != deployment.last_good_release:
             return None
         changes = await self._rollback_changes(deployment, stack)
-        warnings = tuple(atomic_of(stack, deployment.version).warnings)
+        warnings = tuple(atomic_of(stack, deployment.release).warnings)
         return replace(latest_deployment(stack), changes=changes, warnings=warnings)
 
     async def _rollback_changes(self, deployment: Deployment, stack: Stack) -> Sequence[ObjectChange]:
         """Reconstructs what the leader's rollback did, because no client received its response."""
         services = {each.spec.annotations.name: each for each in await Services(self._connection).list(stack=stack.id)}
         changes: Sequence[ObjectChange] = ()
-        with suppress(NotFound):  # a very large version leaves the history at once
-            changes = (await self.diff(deployment.name, deployment.version, stack.current.number)).changes
+        with suppress(NotFound):  # a very large release leaves the history at once
+            changes = (await self.diff(deployment.name, deployment.release, stack.current.number)).changes
         for change in changes:
             service = services.get(change.name) if change.kind == OBJECT_KIND_SERVICE else None
             change.id = service.id if service else ""

@@ -16,6 +16,8 @@ from orch_proto.objects_pb2 import Task
 #: Receives an event of a node's image or volume: its action, the object's ID and Docker's attributes.
 StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
+#: The attribute of an event that holds the number of the stack's release. Events are stored with this key.
+RELEASE_ATTRIBUTE: Final = "version"
 #: The action of a volume that has switched to its standby.
 FAILED_OVER: Final = "failed over"
 #: The action of a volume whose copy has become orphaned. Stored events have this older wording.
@@ -68,7 +70,7 @@ _PLATITUDES: Final = ("ready to start", "started", "finished")
 
 
 def describe_event(event: ClusterEvent) -> str:
-    """Returns the rest of a sentence that starts with `event.object_name`, such as "version 4 deployed by eve"."""
+    """Returns the rest of a sentence that starts with `event.object_name`, such as "release 4 deployed by eve"."""
     if event.kind == types.OBJECT_KIND_SERVICE and event.action.startswith("run "):
         return " ".join(event.reason.split())  # it names the run and its outcome
     text = _what_happened(event)
@@ -79,7 +81,7 @@ def describe_event(event: ClusterEvent) -> str:
 def _what_happened(event: ClusterEvent) -> str:
     text = _PHRASES.get(event.action, event.action)
     if event.kind == types.OBJECT_KIND_STACK and event.action not in ("removed", "faulted", "fault cleared"):
-        text = f"version {event.attributes.get('version')} {text}"
+        text = f"release {event.attributes.get(RELEASE_ATTRIBUTE)} {text}"
     node = event.attributes.get("node_name")
     if event.kind == types.OBJECT_KIND_TASK and node:
         text += f" {'to' if event.action == 'assigned' else 'on'} {node}"

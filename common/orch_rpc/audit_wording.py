@@ -214,11 +214,11 @@ def remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
 def apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
     """Describes a stack's deploy or rollback."""
     subject = f"stack {request.spec.name}"
-    number = request.rollback.to_version
+    number = request.rollback.to_release
     if not request.HasField("rollback"):
         return AuditAction(f"deploy {subject}", subject)
     if number:
-        return AuditAction(f"roll back {subject} to version {number}", subject)
+        return AuditAction(f"roll back {subject} to release {number}", subject)
     return AuditAction(f"roll back {subject}", subject)
 
 

@@ -98,7 +98,7 @@ _ROWS: Final = (
     _read(
         "Control/DiffStack",
         Callers.READERS,
-        "compare versions of [stack {0.name}]",
+        "compare releases of [stack {0.name}]",
         _LEADER,
         Scope.CHECKED,
         retried=True,

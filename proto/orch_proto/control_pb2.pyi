@@ -184,7 +184,7 @@ class ApplyStackRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
-    IF_VERSION_FIELD_NUMBER: _builtins.int
+    IF_RELEASE_FIELD_NUMBER: _builtins.int
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     IMAGES_TO_BUILD_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
@@ -199,8 +199,8 @@ class ApplyStackRequest(_message.Message):
     """The manager sets this to the caller's name."""
     prune: _builtins.bool
     """Remove the stack's objects that are not in the spec."""
-    if_version: _builtins.int
-    """Apply only if the stack is still at this version. 0 skips the check."""
+    if_release: _builtins.int
+    """Apply only if the stack is still at this release. 0 skips the check."""
     resolve_image: _builtins.str
     """When to resolve tags to digests: "always", "changed" (only if the image reference changed) or "never"."""
     request_id: _builtins.str
@@ -219,7 +219,7 @@ class ApplyStackRequest(_message.Message):
 
     @_builtins.property
     def rollback(self) -> Global___StackRollback:
-        """Deploy a version from the stack's history. Of `spec`, only the name counts."""
+        """Deploy a release from the stack's history. Of `spec`, only the name counts."""
 
     @_builtins.property
     def inactive_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -227,7 +227,7 @@ class ApplyStackRequest(_message.Message):
 
     @_builtins.property
     def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
-        """Stored for the stack if the request succeeds. They are not part of its versions, and a plan does not compare them."""
+        """Stored for the stack if the request succeeds. They are not part of its releases, and a plan does not compare them."""
 
     def __init__(
         self,
@@ -236,7 +236,7 @@ class ApplyStackRequest(_message.Message):
         source: _builtins.str = ...,
         author: _builtins.str = ...,
         prune: _builtins.bool = ...,
-        if_version: _builtins.int = ...,
+        if_release: _builtins.int = ...,
         resolve_image: _builtins.str = ...,
         images_to_build: _abc.Iterable[_builtins.str] | None = ...,
         request_id: _builtins.str = ...,
@@ -249,7 +249,7 @@ class ApplyStackRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -259,14 +259,14 @@ Global___ApplyStackRequest: _TypeAlias = ApplyStackRequest  # noqa: Y015
 class StackRollback(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    TO_VERSION_FIELD_NUMBER: _builtins.int
+    TO_RELEASE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     KEEP_SECRETS_FIELD_NUMBER: _builtins.int
     RUN_JOBS_FIELD_NUMBER: _builtins.int
-    to_version: _builtins.int
-    """0 stands for the last version that ran before the current one."""
+    to_release: _builtins.int
+    """0 stands for the last release that ran before the current one."""
     force: _builtins.bool
-    """Also restore a version that never ran."""
+    """Also restore a release that never ran."""
     keep_secrets: _builtins.bool
     """Keep the present content of the secrets."""
     run_jobs: _builtins.bool
@@ -274,14 +274,14 @@ class StackRollback(_message.Message):
     def __init__(
         self,
         *,
-        to_version: _builtins.int = ...,
+        to_release: _builtins.int = ...,
         force: _builtins.bool = ...,
         keep_secrets: _builtins.bool = ...,
         run_jobs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_secrets", b"keep_secrets", "run_jobs", b"run_jobs", "to_version", b"to_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_secrets", b"keep_secrets", "run_jobs", b"run_jobs", "to_release", b"to_release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -292,23 +292,23 @@ class DiffStackRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    FROM_VERSION_FIELD_NUMBER: _builtins.int
-    TO_VERSION_FIELD_NUMBER: _builtins.int
+    FROM_RELEASE_FIELD_NUMBER: _builtins.int
+    TO_RELEASE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    from_version: _builtins.int
-    """0 stands for the version that a rollback would restore, or else the current one."""
-    to_version: _builtins.int
+    from_release: _builtins.int
+    """0 stands for the release that a rollback would restore, or else the current one."""
+    to_release: _builtins.int
     """0 stands for what runs."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        from_version: _builtins.int = ...,
-        to_version: _builtins.int = ...,
+        from_release: _builtins.int = ...,
+        to_release: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_version", b"from_version", "name", b"name", "to_version", b"to_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_release", b"from_release", "name", b"name", "to_release", b"to_release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -318,23 +318,23 @@ Global___DiffStackRequest: _TypeAlias = DiffStackRequest  # noqa: Y015
 class DiffStackResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    FROM_VERSION_FIELD_NUMBER: _builtins.int
-    TO_VERSION_FIELD_NUMBER: _builtins.int
+    FROM_RELEASE_FIELD_NUMBER: _builtins.int
+    TO_RELEASE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
-    from_version: _builtins.int
-    to_version: _builtins.int
+    from_release: _builtins.int
+    to_release: _builtins.int
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
     def __init__(
         self,
         *,
-        from_version: _builtins.int = ...,
-        to_version: _builtins.int = ...,
+        from_release: _builtins.int = ...,
+        to_release: _builtins.int = ...,
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "from_version", b"from_version", "to_version", b"to_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "from_release", b"from_release", "to_release", b"to_release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -552,18 +552,18 @@ class ApplyStackResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STACK_ID_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
-    LAST_GOOD_VERSION_FIELD_NUMBER: _builtins.int
-    RESTORED_VERSION_FIELD_NUMBER: _builtins.int
+    LAST_GOOD_RELEASE_FIELD_NUMBER: _builtins.int
+    RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     stack_id: _builtins.str
-    version: _builtins.int
-    last_good_version: _builtins.int
-    """The last version that ran before this request, or 0 if none did."""
-    restored_version: _builtins.int
-    """Rollbacks only: the version that was restored."""
+    release: _builtins.int
+    last_good_release: _builtins.int
+    """The last release that ran before this request, or 0 if none did."""
+    restored_release: _builtins.int
+    """Rollbacks only: the release that was restored."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
     @_builtins.property
@@ -574,16 +574,16 @@ class ApplyStackResponse(_message.Message):
         self,
         *,
         stack_id: _builtins.str = ...,
-        version: _builtins.int = ...,
+        release: _builtins.int = ...,
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
-        last_good_version: _builtins.int = ...,
-        restored_version: _builtins.int = ...,
+        last_good_release: _builtins.int = ...,
+        restored_release: _builtins.int = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "last_good_version", b"last_good_version", "restored_version", b"restored_version", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "last_good_release", b"last_good_release", "release", b"release", "restored_release", b"restored_release", "stack_id", b"stack_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -597,9 +597,9 @@ class PlanStackResponse(_message.Message):
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
-    RESTORED_VERSION_FIELD_NUMBER: _builtins.int
-    restored_version: _builtins.int
-    """Rollbacks only: the version that would be restored."""
+    RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
+    restored_release: _builtins.int
+    """Rollbacks only: the release that would be restored."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
     @_builtins.property
@@ -615,11 +615,11 @@ class PlanStackResponse(_message.Message):
         placements: _abc.Iterable[Global___PlacementPlan] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
-        restored_version: _builtins.int = ...,
+        restored_release: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_version", b"restored_version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_release", b"restored_release", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1634,7 +1634,7 @@ class UpdateRequest(_message.Message):
     promote: _builtins.bool
     """Services only: let an update go on past its canaries. Leave `spec` unset."""
     run: _builtins.bool
-    """Jobs only: start a run, which is not a new version of the job or its stack. Leave `spec` unset."""
+    """Jobs only: start a run, which is neither a new revision of the job nor a release of its stack. Leave `spec` unset."""
     run_jobs: _builtins.bool
     """With `rollback`: run a restored job or one-shot task again."""
     @_builtins.property
@@ -2647,8 +2647,8 @@ class ClusterEvent(_message.Message):
     """The team that owned the object. Empty for the administrators."""
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Where they apply: the names of the "stack" and the "service", the stack's "version" at the time, the ID of the "node"
-        and the "node_name".
+        """Where they apply: the names of the "stack" and the "service", the stack's release at the time (under the key
+        "version"), the ID of the "node" and the "node_name".
         """
 
     @_builtins.property
@@ -2730,7 +2730,9 @@ class EventBudget(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     tier: Global___EventTier.ValueType
     owner: _builtins.str
-    """The first word of the names of stacks and other objects. Empty for nodes and the cluster, and absent for all owners."""
+    """The first word of the names of stacks and other objects. Empty for nodes and the cluster, and absent for all
+    owners.
+    """
     def __init__(
         self,
         *,

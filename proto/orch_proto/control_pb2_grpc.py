@@ -336,7 +336,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DiffStack(self, request, context):
-        """Compares two versions of a stack, or one with what runs.
+        """Compares two releases of a stack, or one with what runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -42,7 +42,7 @@ class ControlStub:
     PlanStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.ApplyStackRequest, _control_pb2.PlanStackResponse]
     """Performs a dry run of ApplyStack."""
     DiffStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]
-    """Compares two versions of a stack, or one with what runs."""
+    """Compares two releases of a stack, or one with what runs."""
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]
     ListStackVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]
     """Says which volumes may be deleted with a stack, which may be gone already."""
@@ -141,7 +141,7 @@ class ControlAsyncStub(ControlStub):
     PlanStack: _aio.UnaryUnaryMultiCallable[_control_pb2.ApplyStackRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
     """Performs a dry run of ApplyStack."""
     DiffStack: _aio.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]  # type: ignore[assignment]
-    """Compares two versions of a stack, or one with what runs."""
+    """Compares two releases of a stack, or one with what runs."""
     RemoveStack: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]  # type: ignore[assignment]
     ListStackVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
     """Says which volumes may be deleted with a stack, which may be gone already."""
@@ -255,7 +255,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.DiffStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.DiffStackResponse, _abc.Awaitable[_control_pb2.DiffStackResponse]]:
-        """Compares two versions of a stack, or one with what runs."""
+        """Compares two releases of a stack, or one with what runs."""
 
     @_abc_1.abstractmethod
     def RemoveStack(

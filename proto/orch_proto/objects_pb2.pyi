@@ -202,14 +202,14 @@ class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutP
     ROLLOUT_PHASE_ROLLED_BACK: _RolloutPhase.ValueType  # 5
     """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
     ROLLOUT_PHASE_SUPERSEDED: _RolloutPhase.ValueType  # 6
-    """Stacks only: the next version came while this one was in progress."""
+    """Stacks only: the next release came while this one was in progress."""
     ROLLOUT_PHASE_CANARY: _RolloutPhase.ValueType  # 450
     """Canaries wait to be promoted."""
 
 class RolloutPhase(_RolloutPhase, metaclass=_RolloutPhaseEnumTypeWrapper):
     """---- stacks ----------------------------------------------------------------------------------------
 
-    How a change to a service, or a version of a stack, has fared. The leader records it.
+    How a change to a service, or a release of a stack, has fared. The leader records it.
     """
 
 ROLLOUT_PHASE_IN_PROGRESS: RolloutPhase.ValueType  # 0
@@ -222,7 +222,7 @@ ROLLOUT_PHASE_PAUSED: RolloutPhase.ValueType  # 4
 ROLLOUT_PHASE_ROLLED_BACK: RolloutPhase.ValueType  # 5
 """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
 ROLLOUT_PHASE_SUPERSEDED: RolloutPhase.ValueType  # 6
-"""Stacks only: the next version came while this one was in progress."""
+"""Stacks only: the next release came while this one was in progress."""
 ROLLOUT_PHASE_CANARY: RolloutPhase.ValueType  # 450
 """Canaries wait to be promoted."""
 Global___RolloutPhase: _TypeAlias = RolloutPhase  # noqa: Y015
@@ -2128,7 +2128,7 @@ class RequestFigures(_message.Message):
 Global___RequestFigures: _TypeAlias = RequestFigures  # noqa: Y015
 
 @_typing.final
-class StackVersion(_message.Message):
+class StackRelease(_message.Message):
     """One deploy of a stack, kept for inspection, comparison and rollback."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2182,7 +2182,7 @@ class StackVersion(_message.Message):
     PHASE_FIELD_NUMBER: _builtins.int
     SECRET_IDS_FIELD_NUMBER: _builtins.int
     CONFIG_IDS_FIELD_NUMBER: _builtins.int
-    RESTORED_VERSION_FIELD_NUMBER: _builtins.int
+    RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     KEEPS_RETIRING_FIELD_NUMBER: _builtins.int
     IS_PIECEMEAL_FIELD_NUMBER: _builtins.int
@@ -2196,22 +2196,22 @@ class StackVersion(_message.Message):
     deployed_at_unix_ms: _builtins.int
     message: _builtins.str
     phase: Global___RolloutPhase.ValueType
-    restored_version: _builtins.int
-    """Rollbacks only: the version that was restored, and the ApplyStackRequest.request_id."""
+    restored_release: _builtins.int
+    """Rollbacks only: the release that was restored, and the ApplyStackRequest.request_id."""
     request_id: _builtins.str
     keeps_retiring: _builtins.bool
     """A user has removed or rolled back a service since the deploy, so success does not remove the retiring services."""
     is_piecemeal: _builtins.bool
     """It was made by writes to single objects, as `docker stack deploy` sends them. Further ones may still amend it."""
     is_service_rollback: _builtins.bool
-    """It was made by the rollback of a single service, so it has no `restored_version`."""
+    """It was made by the rollback of a single service, so it has no `restored_release`."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec:
         """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
 
     @_builtins.property
     def secret_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The objects that hold the data, by name. They are kept for as long as this version is."""
+        """The objects that hold the data, by name. They are kept for as long as this release is."""
 
     @_builtins.property
     def config_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -2233,7 +2233,7 @@ class StackVersion(_message.Message):
         phase: Global___RolloutPhase.ValueType = ...,
         secret_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         config_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        restored_version: _builtins.int = ...,
+        restored_release: _builtins.int = ...,
         request_id: _builtins.str = ...,
         keeps_retiring: _builtins.bool = ...,
         is_piecemeal: _builtins.bool = ...,
@@ -2243,24 +2243,24 @@ class StackVersion(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StackVersion: _TypeAlias = StackVersion  # noqa: Y015
+Global___StackRelease: _TypeAlias = StackRelease  # noqa: Y015
 
 @_typing.final
 class AtomicRelease(_message.Message):
-    """The leader rolls this version of a stack back if it fails."""
+    """The leader rolls this release of a stack back if it fails."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    FALLBACK_VERSION_FIELD_NUMBER: _builtins.int
+    FALLBACK_RELEASE_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
-    fallback_version: _builtins.int
+    fallback_release: _builtins.int
     deadline_unix_ms: _builtins.int
     """0 once the release only waits for a promotion."""
     refusal: _builtins.str
@@ -2274,7 +2274,7 @@ class AtomicRelease(_message.Message):
     def __init__(
         self,
         *,
-        fallback_version: _builtins.int = ...,
+        fallback_release: _builtins.int = ...,
         deadline_unix_ms: _builtins.int = ...,
         failure: Global___ReleaseFailure | None = ...,
         refusal: _builtins.str = ...,
@@ -2282,7 +2282,7 @@ class AtomicRelease(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_unix_ms", b"deadline_unix_ms", "failure", b"failure", "fallback_version", b"fallback_version", "refusal", b"refusal", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_unix_ms", b"deadline_unix_ms", "failure", b"failure", "fallback_release", b"fallback_release", "refusal", b"refusal", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2366,9 +2366,9 @@ class Stack(_message.Message):
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
-    def current(self) -> Global___StackVersion: ...
+    def current(self) -> Global___StackRelease: ...
     @_builtins.property
-    def history(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackVersion]:
+    def history(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackRelease]:
         """Newest first, at most 10."""
 
     @_builtins.property
@@ -2381,8 +2381,8 @@ class Stack(_message.Message):
         id: _builtins.str = ...,
         meta: _types_pb2.Meta | None = ...,
         annotations: _types_pb2.Annotations | None = ...,
-        current: Global___StackVersion | None = ...,
-        history: _abc.Iterable[Global___StackVersion] | None = ...,
+        current: Global___StackRelease | None = ...,
+        history: _abc.Iterable[Global___StackRelease] | None = ...,
         pending_delete: _builtins.bool = ...,
         fault: _builtins.str = ...,
         team: _builtins.str = ...,

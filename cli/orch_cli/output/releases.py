@@ -1,4 +1,4 @@
-"""Describes the versions of a stack: its history, and what a failed deploy has left behind."""
+"""Describes the releases of a stack: its history, and what a failed deploy has left behind."""
 
 from __future__ import annotations
 
@@ -14,49 +14,49 @@ from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_IN_PROGRESS,
     ROLLOUT_PHASE_MONITORED,
     RolloutPhase,
-    StackVersion,
+    StackRelease,
 )
 
 
-class _Release(NamedTuple):
-    version: StackVersion
-    previous: StackVersion
+class _Entry(NamedTuple):
+    release: StackRelease
+    previous: StackRelease
 
 
-def _status(release: _Release) -> str:
-    phase = release.version.phase
+def _status(entry: _Entry) -> str:
+    phase = entry.release.phase
     if phase == ROLLOUT_PHASE_MONITORED:
         phase = ROLLOUT_PHASE_IN_PROGRESS
     return enum_word(RolloutPhase, phase).replace("_", " ")
 
 
-def _changed_images_first(release: _Release) -> str:
-    unchanged = set(_images(release.previous))
-    return ", ".join(sorted(_images(release.version), key=lambda image: image in unchanged))
+def _changed_images_first(entry: _Entry) -> str:
+    unchanged = set(_images(entry.previous))
+    return ", ".join(sorted(_images(entry.release), key=lambda image: image in unchanged))
 
 
-HISTORY: Final = Listing[_Release](
+HISTORY: Final = Listing[_Entry](
     columns=(
-        Column("Version", "VERSION", lambda each: str(each.version.number)),
-        Column("Deployed", "DEPLOYED", lambda each: format_ago(each.version.deployed_at_unix_ms)),
-        Column("Author", "AUTHOR", lambda each: each.version.author),
+        Column("Release", "RELEASE", lambda each: str(each.release.number)),
+        Column("Deployed", "DEPLOYED", lambda each: format_ago(each.release.deployed_at_unix_ms)),
+        Column("Author", "AUTHOR", lambda each: each.release.author),
         Column("Status", "STATUS", _status),
         Column("Images", "IMAGES", _changed_images_first, shorten=truncated_to(80)),
-        Column("Message", "MESSAGE", lambda each: each.version.message),
+        Column("Message", "MESSAGE", lambda each: each.release.message),
     ),
-    quiet="Version",
-    extra=(Column("Services", "SERVICES", lambda each: str(len(each.version.spec.services))),),
+    quiet="Release",
+    extra=(Column("Services", "SERVICES", lambda each: str(len(each.release.spec.services))),),
 )
 
 
-def history_rows(versions: Sequence[StackVersion], *, in_full: bool) -> list[dict[str, str]]:
-    """Returns a row for each version, given the newest first."""
-    releases = (_Release(version, previous) for version, previous in pairwise([*versions, StackVersion()]))
-    return HISTORY.rows(releases, no_trunc=in_full)
+def history_rows(releases: Sequence[StackRelease], *, in_full: bool) -> list[dict[str, str]]:
+    """Returns a row for each release, given the newest first."""
+    entries = (_Entry(release, previous) for release, previous in pairwise([*releases, StackRelease()]))
+    return HISTORY.rows(entries, no_trunc=in_full)
 
 
-def _images(version: StackVersion) -> list[str]:
-    return sorted({spec.task.container.image.partition("@")[0] for spec in version.spec.services})
+def _images(release: StackRelease) -> list[str]:
+    return sorted({spec.task.container.image.partition("@")[0] for spec in release.spec.services})
 
 
 def mixed_stack_lines(deployment: orch.Deployment, versions: Mapping[str, orch.ServiceVersion]) -> list[str]:
@@ -71,5 +71,5 @@ def mixed_stack_lines(deployment: orch.Deployment, versions: Mapping[str, orch.S
 
 def rollback_advice(deployment: orch.Deployment) -> str:
     """Returns the command that undoes a deploy."""
-    number = deployment.last_good_version
-    return f"To return the whole stack to version {number}: orch stack rollback {deployment.name} --to {number}"
+    number = deployment.last_good_release
+    return f"To return the whole stack to release {number}: orch stack rollback {deployment.name} --to {number}"

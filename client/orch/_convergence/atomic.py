@@ -20,10 +20,10 @@ _DECISION_WAIT_S: Final = 45
 
 
 def atomic_of(stack: Stack, number: int) -> AtomicRelease:
-    """Returns what the leader has stored about an atomic version."""
-    for version in (stack.current, *stack.history):
-        if version.number == number:
-            return version.atomic
+    """Returns what the leader has stored about an atomic release."""
+    for release in (stack.current, *stack.history):
+        if release.number == number:
+            return release.atomic
     return AtomicRelease()
 
 
@@ -33,12 +33,12 @@ async def follow_atomic(
     number: int,
     timeout_s: float,
 ) -> AsyncGenerator[Progress]:
-    """Yields the progress of a version until it has converged or the leader has given it up.
+    """Yields the progress of a release until it has converged or the leader has given it up.
 
     Args:
         follow: starts an ordinary wait with a time limit. That would take the rollback's success for the release's.
         read: returns the stack.
-        number: the version.
+        number: the release.
         timeout_s: the time limit.
     """
     end_s = time.monotonic() + timeout_s + _DECISION_WAIT_S
@@ -60,7 +60,7 @@ async def follow_atomic(
                 if not progress.outcome:
                     yield progress
         is_replaced = stack.current.number != number
-        if is_replaced and stack.current.restored_version:
+        if is_replaced and stack.current.restored_release:
             progress = replace(progress, outcome=Outcome.ROLLED_BACK)
         is_decided = is_replaced or stack.current.phase == ROLLOUT_PHASE_SUCCEEDED
         if is_decided or progress.outcome is Outcome.CONVERGED or time.monotonic() >= end_s:

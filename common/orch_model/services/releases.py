@@ -1,4 +1,4 @@
-"""Which versions of a service or a stack have run, and can therefore be returned to."""
+"""Which revisions of a service and which releases of a stack have run, and can therefore be returned to."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_SUCCEEDED,
     Service,
     Stack,
-    StackVersion,
+    StackRelease,
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import EndpointMode, UpdateConfig, UpdateState
@@ -114,18 +114,18 @@ def is_in_release(service: Service) -> bool:
     return not (is_leaving(service) or is_standalone(service))
 
 
-def version_has_run(version: StackVersion) -> bool:
-    """Returns whether a version of a stack has services, and all of them have worked."""
-    return version.phase in _RAN and bool(version.spec.services)
+def release_has_run(release: StackRelease) -> bool:
+    """Returns whether a release of a stack has services, and all of them have worked."""
+    return release.phase in _RAN and bool(release.spec.services)
 
 
-def is_rollback(version: StackVersion) -> bool:
-    """Returns whether a version comes from the rollback of the stack, or of one of its services."""
-    return bool(version.restored_version) or version.is_service_rollback
+def is_rollback(release: StackRelease) -> bool:
+    """Returns whether a release comes from the rollback of the stack, or of one of its services."""
+    return bool(release.restored_release) or release.is_service_rollback
 
 
-def is_same_release(one: StackVersion, other: StackVersion) -> bool:
-    """Returns whether two versions have the same services, which differ at most in their tuning."""
+def has_same_services(one: StackRelease, other: StackRelease) -> bool:
+    """Returns whether two releases have the same services, which differ at most in their tuning."""
     return len(one.spec.services) == len(other.spec.services) and all(
         left.annotations.name == right.annotations.name and effects.is_only_tuned(left, right)
         for left, right in zip(one.spec.services, other.spec.services, strict=True)
@@ -138,5 +138,5 @@ def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[S
     for stack in stacks:
         if stack.pending_delete:
             continue
-        for version in filter(version_has_run, (stack.current, *stack.history)):
-            yield from version.spec.services
+        for release in filter(release_has_run, (stack.current, *stack.history)):
+            yield from release.spec.services

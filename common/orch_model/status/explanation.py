@@ -144,7 +144,7 @@ def _node_subject(snapshot: Snapshot, node: Node) -> _Subject:
 def _stack_subject(snapshot: Snapshot, stack: Stack) -> _Subject:
     services = {each.spec.annotations.name: each for each in snapshot.services.values() if each.stack_id == stack.id}
     present = [Step(0, DETAIL, f"{name} {_service_state(snapshot, services[name])}") for name in sorted(services)]
-    state = f"is at version {stack.current.number}"
+    state = f"is at release {stack.current.number}"
     return _Subject("stack", stack.id, stack.annotations.name, state, present, stack_id=stack.id)
 
 
@@ -231,7 +231,7 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
     told = {event.object_id for event in events if event.action in ("deployed", "failed", "rejected")}
     stack = snapshot.stacks.get(stack_id)
     if stack and stack_id not in told:
-        text = f"{stack.annotations.name} version {stack.current.number} deployed by {stack.current.author}"
+        text = f"{stack.annotations.name} release {stack.current.number} deployed by {stack.current.author}"
         steps.append(Step(stack.current.deployed_at_unix_ms, CHANGE, text))
     for task in tasks:
         if task.status.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED) and task.id not in told:

@@ -9,7 +9,7 @@ from typing import Final, get_args
 
 from orch_model.compatibility import stopped_managers
 from orch_model.nodes import node_problems
-from orch_model.services.releases import is_paused_by_failure, is_rollback, version_has_run
+from orch_model.services.releases import is_paused_by_failure, is_rollback, release_has_run
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
 from orch_model.status.guard_problems import guard_problems
@@ -275,42 +275,42 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
         if stack.pending_delete:
             continue
         name = stack.annotations.name
-        version = stack.current
-        if version.atomic.refusal and not version_has_run(version):
+        release = stack.current
+        if release.atomic.refusal and not release_has_run(release):
             yield ClusterProblem(
                 f"stack/{name}/deploy",
                 _WARNING,
                 "stack",
                 name,
-                f"failed to deploy version {version.number}, and its rollback was refused",
-                version.atomic.refusal,
+                f"failed to deploy release {release.number}, and its rollback was refused",
+                release.atomic.refusal,
                 "Correct the stack file and deploy it again, or remove the obstacle and roll back.",
                 f"orch stack history {quote(name)}",
-                since_unix_ms=version.atomic.failure.at_unix_ms,
+                since_unix_ms=release.atomic.failure.at_unix_ms,
                 stack=name,
             )
             continue
         if undone := _undone_release(snapshot, stack):
             yield undone
-        is_stuck = version.phase == ROLLOUT_PHASE_PAUSED and _has_service_without_rollback(snapshot, name)
-        if version.phase != ROLLOUT_PHASE_FAILED and not is_stuck:
+        is_stuck = release.phase == ROLLOUT_PHASE_PAUSED and _has_service_without_rollback(snapshot, name)
+        if release.phase != ROLLOUT_PHASE_FAILED and not is_stuck:
             continue
-        if is_rollback(version):  # undoing a rollback would bring back what the user has just given up
+        if is_rollback(release):  # undoing a rollback would bring back what the user has just given up
             continue
         cause = causes.get(name)
-        earlier = next(filter(version_has_run, stack.history), None)
+        earlier = next(filter(release_has_run, stack.history), None)
         if cause and earlier:
             yield ClusterProblem(
                 f"stack/{name}/deploy",
                 _WARNING,
                 "stack",
                 name,
-                f"failed to deploy version {version.number}",
-                f"{version.author or 'somebody'} deployed it, and {cause.name} does not work",
-                f"Correct the stack file and deploy it again, or return to version {earlier.number}.",
+                f"failed to deploy release {release.number}",
+                f"{release.author or 'somebody'} deployed it, and {cause.name} does not work",
+                f"Correct the stack file and deploy it again, or return to release {earlier.number}.",
                 f"orch stack rollback {quote(name)}",
                 repair=Repair(RepairKind.ROLL_BACK_STACK, name),
-                since_unix_ms=version.deployed_at_unix_ms,
+                since_unix_ms=release.deployed_at_unix_ms,
                 caused_by=cause.key,
                 stack=name,
             )
@@ -324,7 +324,7 @@ def _has_service_without_rollback(snapshot: Snapshot, stack: str) -> bool:
 
 def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
     """Returns the atomic release that the leader has just rolled back. Its deploy may not have waited to say so."""
-    if not stack.history or not stack.current.restored_version:
+    if not stack.history or not stack.current.restored_release:
         return None
     failed = stack.history[0]
     failure = failed.atomic.failure
@@ -337,7 +337,7 @@ def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
         _WARNING,
         "stack",
         name,
-        f"was rolled back from version {failed.number}",
+        f"was rolled back from release {failed.number}",
         ": ".join(filter(None, (failure.service, failure.reason))) or "its atomic deploy failed",
         "Correct the stack file and deploy it again.",
         f"orch stack history {quote(name)}",

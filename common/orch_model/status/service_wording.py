@@ -308,7 +308,7 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
         "dependency",
         "has a new version that will not start",
         f"it {service.wait.message}",
-        "Roll back the rest of the release, or deploy a corrected version.",
+        "Roll back the rest of the release, or deploy a corrected one.",
         f"orch stack rollback {stack}" if stack else "",
         since_unix_ms=service.wait.since_unix_ms,
         caused_by=caused_by,
@@ -334,12 +334,12 @@ def unless_it_undoes_a_rollback(snapshot: Snapshot, service: Service, finding: F
     """Replaces the advice to roll back if a stack's rollback has failed. That would restore what was just given up."""
     stack = snapshot.stacks.get(service.stack_id)
     rolls_back = finding.repair and finding.repair.kind in (RepairKind.ROLL_BACK_SERVICE, RepairKind.ROLL_BACK_STACK)
-    if not rolls_back or stack is None or not stack.current.restored_version:
+    if not rolls_back or stack is None or not stack.current.restored_release:
         return finding
     name = stack.annotations.name
     advice = (
-        f"The rollback to version {stack.current.restored_version} does not work. Deploy a corrected version, "
-        f"or choose another with `orch stack rollback {name} --to VERSION`."
+        f"The rollback to release {stack.current.restored_release} does not work. Deploy a corrected release, "
+        f"or choose another with `orch stack rollback {name} --to RELEASE`."
     )
     return replace(finding, advice=advice, command=f"orch stack history {name}", repair=None)
 

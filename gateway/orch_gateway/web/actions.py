@@ -18,7 +18,7 @@ from orch_gateway.web.proposals import Proposal, Target, flags
 from orch_gateway.web.restores import RunningRestore
 from orch_model.enums import enum_word
 from orch_model.services.canary import promotion_refusal
-from orch_model.services.releases import version_has_run
+from orch_model.services.releases import release_has_run
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import (
     CHANGE_KIND_NONE,
@@ -120,17 +120,17 @@ async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: T
 
 async def _roll_back_stack(call: Call, target: Target) -> Proposal:
     stacks = call.client.stacks
-    number = call.integer("version")
+    number = call.integer("release")
     keep = call.flag("keepSecrets")
-    versions = (target.item.current, *target.item.history)
-    force = any(version.number == number and not version_has_run(version) for version in versions)
+    releases = (target.item.current, *target.item.history)
+    force = any(release.number == number and not release_has_run(release) for release in releases)
     plan = await stacks.plan_rollback(target.name, to=number, force=force, keep_secrets=keep)
-    number = plan.restored_version
+    number = plan.restored_release
     options = flags(keep_secrets=keep, force=force, grant=bool(_risky(plan)))
     command = ["stack", "rollback", target.name, "--to", str(number), *options]
-    run = partial(stacks.rollback, target.name, to=number, force=force, keep_secrets=keep, if_version=target.version)
-    risks = [f"version {number} never ran"] if force else []
-    return Proposal(command, plan, run, risks + _risky(plan), {"version": number})
+    run = partial(stacks.rollback, target.name, to=number, force=force, keep_secrets=keep, if_release=target.release)
+    risks = [f"release {number} never ran"] if force else []
+    return Proposal(command, plan, run, risks + _risky(plan), {"release": number})
 
 
 async def _deploy(call: Call, target: Target) -> Proposal:
@@ -151,7 +151,7 @@ async def _deploy(call: Call, target: Target) -> Proposal:
         loaded,
         prune=prune,
         resolve_image="changed",
-        if_version=target.version,
+        if_release=target.release,
         confirm=lambda grants: all(grant in plan.grants for grant in grants),
     )
     return Proposal(command, plan, run, risks, {"kept": [*loaded.spec.kept_secrets, *loaded.spec.kept_configs]})
@@ -206,8 +206,8 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable
 async def _last_change(call: Call, target: Target, seen: str) -> str:
     """Says who changed an object last."""
     item = target.item
-    if isinstance(item, Stack) and target.version and not target.has_version_of(seen):
-        return f"{item.current.author} deployed version {target.version}"
+    if isinstance(item, Stack) and target.release and not target.has_release_of(seen):
+        return f"{item.current.author} deployed release {target.release}"
     scope = {Stack: "stack", Service: "service"}.get(type(item), "id")
     where: dict[str, Any] = {scope: item.id or target.name}
     events = call.client.cluster.events(last=100, follow=False, **where)
@@ -283,8 +283,8 @@ async def _stack_file(call: Call) -> AsyncGenerator[Json]:
 
 async def _stack_changes(call: Call) -> AsyncGenerator[Json]:
     name = call.text("name")
-    number = call.integer("version")
-    earlier = [version.number for version in await call.client.stacks.history(name) if version.number < number]
+    number = call.integer("release")
+    earlier = [release.number for release in await call.client.stacks.history(name) if release.number < number]
     if earlier:
         diff = await call.client.stacks.diff(name, earlier[0], number)
         yield {"from": earlier[0], "changes": _changes(diff.changes)}

@@ -12,6 +12,7 @@ from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.rows import event_row
 from orch_gateway.web.usage import visible_id
+from orch_model.events import RELEASE_ATTRIBUTE
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, EventLevel
 from orch_support.clock import now_unix_ms
@@ -73,8 +74,8 @@ async def _releases(call: Call) -> AsyncGenerator[Json]:
         async for event in events:
             is_bookkeeping = event.action == "updated" and event.level == EVENT_LEVEL_DETAIL
             if event.action in _RELEASES and not is_bookkeeping:
-                version = int(event.attributes.get("version", "0"))
-                releases.append({"at": event.timestamp_unix_ms, "text": _RELEASES[event.action], "version": version})
+                release = int(event.attributes.get(RELEASE_ATTRIBUTE, "0"))
+                releases.append({"at": event.timestamp_unix_ms, "text": _RELEASES[event.action], "release": release})
                 yield {"releases": list(releases)}
 
 

@@ -19,17 +19,17 @@ class Target:
     item: Any
     #: What the user sees of it. The manager's own writes, such as a status, do not change this.
     spec: Any
-    version: int = 0
+    release: int = 0
 
     @property
     def state(self) -> str:
         """A token that the web UI sends back, to prove that it has seen the object as it is now."""
         digest = hashlib.sha256(self.item.id.encode() + self.spec.SerializeToString(deterministic=True))
-        return f"{self.version}:{digest.hexdigest()[:16]}"
+        return f"{self.release}:{digest.hexdigest()[:16]}"
 
-    def has_version_of(self, state: str) -> bool:
-        """Returns whether an earlier `state` was that of the same version."""
-        return state.startswith(f"{self.version}:")
+    def has_release_of(self, state: str) -> bool:
+        """Returns whether an earlier `state` was that of the same release."""
+        return state.startswith(f"{self.release}:")
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ from orch_model.services.modes import (
     start_command,
 )
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import fails_requests, is_rollback, version_has_run
+from orch_model.services.releases import fails_requests, is_rollback, release_has_run
 from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
@@ -37,7 +37,7 @@ from orch_model.status.problems import ClusterProblem, Settled, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
-from orch_proto.objects_pb2 import Node, RolloutPhase, Service, Stack, StackVersion, Task
+from orch_proto.objects_pb2 import Node, RolloutPhase, Service, Stack, StackRelease, Task
 
 _FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _IMAGES_SHOWN: Final = 4
@@ -203,9 +203,9 @@ def _node_row(node: Node) -> Json:
     }
 
 
-def _images(versions: Sequence[StackVersion]) -> dict[int, Json]:
-    """Returns the first few images by version: those that it introduced, then those that the fewest versions share."""
-    used = [{spec.task.container.image for spec in version.spec.services} for version in versions]
+def _images(releases: Sequence[StackRelease]) -> dict[int, Json]:
+    """Returns the first few images by release: those that it introduced, then those that the fewest releases share."""
+    used = [{spec.task.container.image for spec in release.spec.services} for release in releases]
     uses = Counter(image for images in used for image in images)
     digests = Counter(image.partition("@")[0] for image in uses)
 
@@ -215,32 +215,32 @@ def _images(versions: Sequence[StackVersion]) -> dict[int, Json]:
         return f"{tagged}@{digest.partition(':')[2][:7]}" if has_moved else tagged
 
     found = {}
-    for version, (images, earlier) in zip(versions, pairwise([*used, used[-1]]), strict=True):
+    for release, (images, earlier) in zip(releases, pairwise([*used, used[-1]]), strict=True):
         ranked = sorted((image in earlier, uses[image], name(image)) for image in images)
         shown = [{"name": text, "isNew": not is_old} for is_old, _, text in ranked[:_IMAGES_SHOWN]]
-        found[version.number] = {"images": shown, "moreImages": len(ranked) - len(shown)}
+        found[release.number] = {"images": shown, "moreImages": len(ranked) - len(shown)}
     return found
 
 
 def _stack_row(stack: Stack) -> Json:
     images = _images([stack.current, *stack.history])
-    versions = [
+    releases = [
         {
-            "number": version.number,
-            "author": version.author,
-            "at": version.deployed_at_unix_ms,
-            "message": version.message,
-            "restored": version.restored_version,
-            **images[version.number],
-            "status": enum_word(RolloutPhase, version.phase).replace("_", " "),
-            "hasRun": version_has_run(version),
+            "number": release.number,
+            "author": release.author,
+            "at": release.deployed_at_unix_ms,
+            "message": release.message,
+            "restored": release.restored_release,
+            **images[release.number],
+            "status": enum_word(RolloutPhase, release.phase).replace("_", " "),
+            "hasRun": release_has_run(release),
         }
-        for version in (stack.current, *stack.history)
+        for release in (stack.current, *stack.history)
     ]
     return {
         "name": stack.annotations.name,
         "team": stack.team,
-        "versions": versions,
+        "releases": releases,
         "isRolledBack": is_rollback(stack.current),
         "removing": stack.pending_delete,
     }

@@ -24,7 +24,7 @@ _turns: Final[WeakValueDictionary[str | None, asyncio.Semaphore]] = WeakValueDic
 
 
 async def running_spec(client: Client, stack: Stack) -> StackSpec:
-    """Returns a stack's current version with its services as they are now, which scaling and rollbacks change."""
+    """Returns a stack's current release with its services as they are now, which scaling and rollbacks change."""
     spec = StackSpec()
     spec.CopyFrom(stack.current.spec)
     del spec.services[:]

@@ -90,7 +90,7 @@ def admit_routes(
         _check_redirects(after, {claim.route.host for claim in (*old, *new)}, what)
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
-            warnings += (f"{route_name(route)} is no longer routed: that version does not have it" for route in lost)
+            warnings += (f"{route_name(route)} is no longer routed: that release does not have it" for route in lost)
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
 

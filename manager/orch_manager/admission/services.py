@@ -211,12 +211,12 @@ def _check_restored_constraints(reader: StoreReader, current: Service, restored:
     has_replicas = current.spec.mode.HasField("global") or current.spec.mode.replicated.replicas
     would_return = is_dormant(current) and has_replicas
     if unmet and (would_return or any(map(task_states.is_serving, tasks))):
-        why = f"{restored.annotations.name} would stop, because {unmet} of the earlier version"
-        raise FailedPrecondition(what, why, "label or add a node, or deploy that version with other constraints")
+        why = f"{restored.annotations.name} would stop, because {unmet} of the earlier release"
+        raise FailedPrecondition(what, why, "label or add a node, or deploy that release with other constraints")
 
 
 def _keep_autoscaled_counts(writes: Sequence[ServiceWrite], request: RequestContext) -> list[str]:
-    """Edits the specs. Returns warnings, except for a count that only came along with a file or an earlier version."""
+    """Edits the specs. Returns warnings, except for a count that only came along with a file or an earlier release."""
     warnings = []
     for write in writes:
         if write.is_scale:

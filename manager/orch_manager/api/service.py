@@ -152,7 +152,7 @@ class ControlService(ControlServicer):
         return await self.stacks.plan(request, read_only=not may_deploy)
 
     async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
-        """Compares versions of a stack."""
+        """Compares releases of a stack."""
         await self._barrier(stale=is_stale(context))
         return await in_thread(self._store, lambda: diff(self._store, request))
 

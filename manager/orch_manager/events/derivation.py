@@ -16,7 +16,7 @@ from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
 from orch_model.backups.times import backup_time
-from orch_model.events import COPY_ORPHANED, FAILED_OVER, event_labels, failure_text
+from orch_model.events import COPY_ORPHANED, FAILED_OVER, RELEASE_ATTRIBUTE, event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.request_limits.kinds import as_duration
@@ -183,7 +183,7 @@ class EventDeriver:
         attributes = {}
         stack = item if isinstance(item, Stack) else self._known.get(getattr(item, "stack_id", ""))
         if isinstance(stack, Stack):
-            attributes = {"stack": stack.annotations.name, "version": str(stack.current.number)}
+            attributes = {"stack": stack.annotations.name, RELEASE_ATTRIBUTE: str(stack.current.number)}
         node_id = item.id if isinstance(item, Node) else ""
         if isinstance(item, Task):
             attributes["service"] = item.service_name
@@ -273,19 +273,19 @@ class EventDeriver:
         return _Fact(CHANGE, "moved", f"from {self._node_name(held.node_id)} to {target}")
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:
-        version = new.current
-        is_new = version.number != old.current.number
+        release = new.current
+        is_new = release.number != old.current.number
         if is_new:
-            restored = f"rollback to version {version.restored_version}" if version.restored_version else ""
-            yield _Fact(CHANGE, "deployed", restored or version.message)
-        if version.phase in _PHASES and (is_new or version.phase != old.current.phase):
-            level, action = _PHASES[version.phase]
+            restored = f"rollback to release {release.restored_release}" if release.restored_release else ""
+            yield _Fact(CHANGE, "deployed", restored or release.message)
+        if release.phase in _PHASES and (is_new or release.phase != old.current.phase):
+            level, action = _PHASES[release.phase]
             services = (item for item in self._known.values() if isinstance(item, Service) and item.stack_id == new.id)
             causes = (f"{name_of(item)}: {cause}" for item in services if (cause := _failure_of(item)))
             if level != SUCCESS:
                 yield _Fact(level, action, min(causes, default=""))
             else:  # `docker stack deploy` creates the networks first
-                yield _Fact(level if version.spec.services else DETAIL, action)
+                yield _Fact(level if release.spec.services else DETAIL, action)
 
 
 def _is_there(item: StoreObject | None) -> bool:

@@ -7,6 +7,6 @@
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `pods` and `pod_versions` give a pod one rollout.
 - `entrances` keeps and moves routes and ports, and `retirement` removes pruned services last.
-- `stack_versions` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
+- `stack_releases` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
 - `service_phases`, `http_errors` and `stack_phases` store the rollout status.
 """

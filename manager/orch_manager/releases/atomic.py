@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager.releases.stack_versions import UNSUCCESSFUL
+from orch_manager.releases.stack_releases import UNSUCCESSFUL
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, request_failure, version_has_run
+from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, release_has_run, request_failure
 from orch_model.services.revisions import is_waiting
 from orch_model.services.rollout_status import last_exit
 from orch_proto import objects_pb2 as objects
-from orch_proto.objects_pb2 import ReleaseFailure, Service, Stack, StackVersion, Task
+from orch_proto.objects_pb2 import ReleaseFailure, Service, Stack, StackRelease, Task
 
 
 def is_open(stack: Stack) -> bool:
-    """Returns whether the leader may still have to roll back a stack's current version."""
-    version = stack.current
-    if not version.HasField("atomic") or version.atomic.refusal or stack.pending_delete:
+    """Returns whether the leader may still have to roll back a stack's current release."""
+    release = stack.current
+    if not release.HasField("atomic") or release.atomic.refusal or stack.pending_delete:
         return False
-    return version.atomic.HasField("failure") or version.phase != objects.ROLLOUT_PHASE_SUCCEEDED
+    return release.atomic.HasField("failure") or release.phase != objects.ROLLOUT_PHASE_SUCCEEDED
 
 
-def is_overdue(version: StackVersion, now_ms: int) -> bool:
+def is_overdue(release: StackRelease, now_ms: int) -> bool:
     """Returns whether an atomic release has missed its deadline."""
-    return 0 < version.atomic.deadline_unix_ms <= now_ms and not version_has_run(version)
+    return 0 < release.atomic.deadline_unix_ms <= now_ms and not release_has_run(release)
 
 
 def only_awaits_promotion(services: Iterable[Service]) -> bool:
@@ -37,8 +37,8 @@ def only_awaits_promotion(services: Iterable[Service]) -> bool:
 
 def removes_service(stack: Stack, name: str) -> bool:
     """Returns whether the rollback of a stack's atomic release removes a service."""
-    fallback = (version for version in stack.history if version.number == stack.current.atomic.fallback_version)
-    return all(spec.annotations.name != name for version in fallback for spec in version.spec.services)
+    fallback = (release for release in stack.history if release.number == stack.current.atomic.fallback_release)
+    return all(spec.annotations.name != name for release in fallback for spec in release.spec.services)
 
 
 def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from orch_manager.state import task_states
 from orch_model.services.modes import JOB_MODES, desired_tasks
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import version_has_run
+from orch_model.services.releases import release_has_run
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
 from orch_model.services.rollout_status import may_be_one_shot, start_trial
 from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task
+from orch_proto.objects_pb2 import Service, Stack, StackRelease, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
@@ -54,18 +54,18 @@ def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
     return any(each.has_completed and _is_same_work(each.spec, spec) for each in revisions)
 
 
-def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
-    """Returns the names of a version's one-shot tasks, as far as the stack's history knows them."""
+def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
+    """Returns the names of a release's one-shot tasks, as far as the stack's history knows them."""
     specs = {spec.annotations.name: spec for spec in restored.spec.services}
     names: set[str] = set()
-    for version in reversed(stack.history):  # a later version knows better
-        for spec in version.spec.services:
+    for release in reversed(stack.history):  # a later release knows better
+        for spec in release.spec.services:
             name = spec.annotations.name
             if name not in specs or not _is_same_work(spec, specs[name]):
                 continue
-            if name in version.completed_services:
+            if name in release.completed_services:
                 names.add(name)
-            elif version_has_run(version):
+            elif release_has_run(release):
                 names.discard(name)
     # If others depend on a service with `service_completed_successfully`, it is a one-shot task, whatever its history.
     dependencies = [each for spec in specs.values() for each in spec.depends_on]
@@ -85,7 +85,7 @@ def skip_run(service: Service, now_ms: int) -> None:
 
 
 def _is_same_work(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Leaves out references to networks and secrets, which a version of a stack has in another form."""
+    """Leaves out references to networks and secrets, which a release of a stack has in another form."""
     left, right = one.task.container, other.task.container
     is_same_image = (left.image_digest or left.image) == (right.image_digest or right.image)
     is_same_command = (left.entrypoint, left.args, left.env) == (right.entrypoint, right.args, right.env)

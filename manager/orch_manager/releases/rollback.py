@@ -64,7 +64,7 @@ def note_requested_rollback(edited: Service, now_ms: int) -> None:
 
 
 def note_restored_release(edited: Service, *, has_run: bool) -> None:
-    """Makes an editable service part of its stack's rollback. `has_run` says whether that version has succeeded.
+    """Makes an editable service part of its stack's rollback. `has_run` says whether that release has succeeded.
 
     The abandoned revision is no longer the stable one, so neither a failure nor healing can bring it back.
     """

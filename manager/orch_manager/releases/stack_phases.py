@@ -1,4 +1,4 @@
-"""Records in a stack's history how its current version has fared."""
+"""Records in a stack's history how its current release has fared."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orch_model.services.releases import is_in_release
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import RolloutPhase, Service, Stack
 
-#: A version has the first of these that one of its services has.
+#: A release has the first of these that one of its services has.
 _WORST_FIRST: Final = (
     objects.ROLLOUT_PHASE_FAILED,
     objects.ROLLOUT_PHASE_PAUSED,
@@ -28,7 +28,7 @@ _FINAL: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_ROLLED_B
 
 
 class StackPhaseRecorder:
-    """The control loop that derives the phase of a stack's current version from those of its services."""
+    """The control loop that derives the phase of a stack's current release from those of its services."""
 
     def __init__(self) -> None:
         self._dirty: dict[str, None] = {}
@@ -81,13 +81,13 @@ class StackPhaseRecorder:
 
 
 def is_on_trial(reader: StoreReader, stack_id: str) -> bool:
-    """Returns whether a crash of any service fails a stack's current version. Not while a canary waits."""
+    """Returns whether a crash of any service fails a stack's current release. Not while a canary waits."""
     stack = reader.get(Stack, stack_id)
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
 
 
 def set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:
-    """Stores the phase of a stack's current version."""
+    """Stores the phase of a stack's current release."""
     if phase != stack.current.phase and not stack.pending_delete:
         edited = copy_of(stack)
         edited.current.phase = phase

@@ -118,8 +118,8 @@ def redacted(item: StoreObject) -> Object:
         view.ClearField("formerly_shared_with")
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)
-        for version in [copied_stack.current, *copied_stack.history]:
-            for secret in version.spec.secrets:
+        for release in [copied_stack.current, *copied_stack.history]:
+            for secret in release.spec.secrets:
                 secret.ClearField("data")
         view = copied_stack
     wrapper = Object()

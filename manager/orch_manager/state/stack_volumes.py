@@ -1,4 +1,4 @@
-"""Which volumes a stack has declared. Its versions say so while it exists, and the records of the copies afterwards."""
+"""Which volumes a stack has declared. Its releases say so while it exists, and the records of the copies afterwards."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from orch_proto.objects_pb2 import Stack, VolumeCopy, VolumeDeclaration
 
 
 def declarations(stack: Stack) -> VolumePatterns[bool]:
-    """Returns True for a stack's own volumes, and False for external ones. The last version that mounts one decides."""
+    """Returns True for a stack's own volumes, and False for external ones. The last release that mounts one decides."""
     found: dict[str, bool] = {}
-    for version in (stack.current, *stack.history):
-        in_version: dict[str, bool] = {}
-        for spec in version.spec.services:
+    for release in (stack.current, *stack.history):
+        in_release: dict[str, bool] = {}
+        for spec in release.spec.services:
             for pattern, mount in named_mounts(spec):
                 is_own = mount.volume.labels.get(NAMESPACE_LABEL) == stack.annotations.name
-                in_version[pattern] = is_own and in_version.get(pattern, True)
-        found = in_version | found
+                in_release[pattern] = is_own and in_release.get(pattern, True)
+        found = in_release | found
     return VolumePatterns(found)
 
 

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from orch_manager.store.tables import StoreReader
 from orch_model.volumes.drivers import REDACTED, file_system_of, is_local_driver, options_problem, redact
-from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
+from orch_proto.objects_pb2 import Service, Stack, StackRelease, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import InvalidArgument
@@ -48,10 +48,10 @@ def hide_passwords(item: Message) -> None:
         redact(options)
     if not isinstance(item, Stack):
         return
-    for version in (item.current, *item.history):
-        is_in_specs = any(REDACTED in value for options in _driver_options(version) for value in options.values())
-        if is_in_specs or ("driver_opts" in version.source and _WRITTEN_PASSWORD.search(version.source)):
-            version.source = "# hidden: the file may contain a volume's password"
+    for release in (item.current, *item.history):
+        is_in_specs = any(REDACTED in value for options in _driver_options(release) for value in options.values())
+        if is_in_specs or ("driver_opts" in release.source and _WRITTEN_PASSWORD.search(release.source)):
+            release.source = "# hidden: the file may contain a volume's password"
 
 
 def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
@@ -105,7 +105,7 @@ def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:
             parts = [item.spec, item.previous.spec]
         case Stack():
             parts = [item.current, *item.history]
-        case StackVersion():
+        case StackRelease():
             parts = [*item.spec.services, *item.spec.volumes]
     for part in parts:
         yield from _driver_options(part)

@@ -83,5 +83,5 @@ def _record(reader: StoreReader, owner: Stack | Service, earlier: Mapping[str, H
 def _restorable_hosts(owner: Stack | Service, services: Iterable[Service]) -> set[str]:
     specs = [service.previous.spec for service in services]
     if isinstance(owner, Stack):
-        specs += (spec for version in (owner.current, *owner.history) for spec in version.spec.services)
+        specs += (spec for release in (owner.current, *owner.history) for spec in release.spec.services)
     return {route.host for spec in specs for route in spec.endpoint.routes}

@@ -148,7 +148,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     if running:
         change.warnings.append(
             f"no allowance limits the services of team {name} now, and its members chose their images and settings: "
-            "review them before you change them; the earlier versions of its stacks have been dropped"
+            "review them before you change them; the earlier releases of its stacks have been dropped"
         )
     change.warnings.extend(_link_warnings(team_of(transaction, name), Team()))
     cluster = transaction.edit(Cluster, cluster_of(transaction).id)

@@ -258,8 +258,8 @@ UNREACHABLE_TASK_REMOVAL_MS: Final = _group.add(
 REDEPLOY_WAIT_MS: Final = _group.add(
     "wait for a removed service's name", 120_000, "ms", "limit", "longer than any usual grace period"
 )
-STACK_VERSION_GAP_MS: Final = _group.add(
-    "pause within one docker stack deploy", 30_000, "ms", "limit", "a later request starts a new stack version"
+STACK_RELEASE_GAP_MS: Final = _group.add(
+    "pause within one docker stack deploy", 30_000, "ms", "limit", "a later request starts a new stack release"
 )
 DOCKER_POLL_AGE_MS: Final = _group.add(
     "age of a polled Docker API response", 250, "ms", "limit", "docker polls every 200 ms; clients share one read"

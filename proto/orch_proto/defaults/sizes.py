@@ -23,9 +23,9 @@ TASK_TEMPLATE_LENGTH: Final = _group.add(
 TASK_FILES_BYTES: Final = _group.add(
     "secrets and configs of a task", 32 * MIB, "bytes", "limit", "the node holds them in memory, outside any quota"
 )
-STACK_HISTORY: Final = _group.add("stack versions kept", 10, "count", "limit", "about a week of deploys")
+STACK_HISTORY: Final = _group.add("stack releases kept", 10, "count", "limit", "about a week of deploys")
 STACK_HISTORY_BYTES: Final = _group.add(
-    "earlier versions of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"
+    "earlier releases of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"
 )
 SPEC_BYTES: Final = _group.add("specification of one object", MIB, "bytes", "limit", "every task holds a copy")
 STACK_BYTES: Final = _group.add(

@@ -152,13 +152,13 @@ def test_an_admin_adds_no_privileges(mart: Playground) -> None:
 
 def test_it_stays_out_of_the_stack_s_way(mart: Playground, tmp_path: Path) -> None:
     """It takes no traffic and fails no deploy. A prune spares it and its secret, and it outlives its service."""
-    history = mart.orch("stack", "history", "mart", "--format={{.Version}}").stdout
+    history = mart.orch("stack", "history", "mart", "--format={{.Release}}").stdout
     mart.orch("run", "--like=mart_web", "--name=failed", "false", ok=False)
     mart.orch("run", "-d", "--like=mart_web", "--name=long")
     (task,) = mart.running("long")
     assert not task.status.HasField("health")
     assert not [each.aliases for each in task.spec.networks if each.aliases]
-    assert mart.orch("stack", "history", "mart", "--format={{.Version}}").stdout == history
+    assert mart.orch("stack", "history", "mart", "--format={{.Release}}").stdout == history
     assert "2" in mart.orch("stack", "ls", "--format={{.Services}}").stdout
     mart.orch("status")
     output = _deploy(mart, tmp_path, "services:\n" + MART[MART.index("  db:") : MART.index("secrets: {")], "--prune")

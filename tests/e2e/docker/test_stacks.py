@@ -24,7 +24,7 @@ def file(playground: Playground) -> Iterator[Path]:
     playground.orch("volume", "rm", "both_data", ok=False)
 
 
-def versions(playground: Playground) -> list[str]:
+def releases(playground: Playground) -> list[str]:
     return playground.orch("stack", "history", "-q", "both").stdout.split()
 
 
@@ -36,7 +36,7 @@ def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, 
     (task,) = playground.wait_running("both_web", 1)
     before = playground.services()["both_web"].spec
     docker(*deploy)
-    assert versions(playground) == ["1"]
+    assert releases(playground) == ["1"]
     output = playground.orch("deploy", "--name", "both", str(file)).stdout
     assert str(playground.services()["both_web"].spec) == str(before)
     assert "Updating" not in output
@@ -50,7 +50,7 @@ def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, 
     docker(*deploy)
     playground.wait_running("both_web", 1)
     assert playground.orch("exec", "both_web", "cat", "/run/secrets/key", "/page").stdout == "twotwo"
-    assert versions(playground) == ["1"]
+    assert releases(playground) == ["1"]
 
 
 @pytest.mark.long
@@ -64,10 +64,10 @@ def test_docker_takes_over_from_orch(playground: Playground, each_docker: Docker
     before = playground.services()["both_web"].spec
     docker(*deploy)
     assert str(playground.services()["both_web"].spec) == str(before)
-    assert versions(playground) == ["2", "1"]
+    assert releases(playground) == ["2", "1"]
     file.write_text(STACK.replace("idle:", "spare:"))
     docker(*deploy)
-    assert versions(playground) == ["3", "2", "1"]
+    assert releases(playground) == ["3", "2", "1"]
     wait_for(lambda: "both_idle" not in playground.services(), "the pruned service to go")
 
     docker("stack", "rm", "both")
@@ -142,7 +142,7 @@ def test_a_limited_client_manages_only_its_own_stack(playground: Playground, doc
                 stack("deploy", "-c", str(file), "both")
                 playground.wait_running("both_web", 1)
                 stack("deploy", "--prune", "-c", str(file), "both")
-                assert versions(playground) == ["1"]
+                assert releases(playground) == ["1"]
                 assert stack("ls", "--format", "{{.Name}}").stdout == "both\n"
                 stack("rm", "both")
     finally:

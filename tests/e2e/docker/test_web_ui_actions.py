@@ -95,12 +95,12 @@ def test_an_action_runs_once_and_only_as_previewed(cluster: Playground) -> None:
     cluster.deploy("kiosk", WEB.replace('"1"', '"2"').replace("parallelism: 0", "delay: 1h"), "--detach")
     for action in ("pause", "resume", "rollback-service"):
         preview(cluster, action, "kiosk_web", EVE)["act"]()
-    back = preview(cluster, "rollback-stack", "kiosk", EVE, version=1)
+    back = preview(cluster, "rollback-stack", "kiosk", EVE, release=1)
     assert back["command"] == "orch stack rollback kiosk --to 1"
     cluster.deploy("kiosk", WEB + "  idle: {image: 'test:1', scale: 0}", "--detach")
-    with pytest.raises(Changed, match="deployed version 4"):
+    with pytest.raises(Changed, match="deployed release 4"):
         back["act"]()
-    assert "kiosk_idle" in str(ask(cluster, "stack-changes", READER, name="kiosk", version=4))
+    assert "kiosk_idle" in str(ask(cluster, "stack-changes", READER, name="kiosk", release=4))
     preview(cluster, "remove-stack", "kiosk", EVE)["act"]()
 
 
@@ -171,7 +171,7 @@ def test_the_editor_round_trips(cluster: Playground) -> None:
         ["kiosk_web"],
     )
     edit["act"]()
-    assert "ada deployed version 3" in preview(cluster, "deploy", "kiosk", text=text, opened=opened)["risks"][0]
+    assert "ada deployed release 3" in preview(cluster, "deploy", "kiosk", text=text, opened=opened)["risks"][0]
     cluster.orch("stack", "wait", "kiosk", ok=False)
     assert cluster.orch("exec", "kiosk_web", "cat", "/run/secrets/key").stdout == "hunter2"
     for command in (("service", "scale", "kiosk_web=2"), ("stack", "rollback", "kiosk", "--to", "2")):

@@ -86,7 +86,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
     for action in ("restore-volume", "fail-over-volume"):
         changes += [{"action": action, "name": mount.source} for mount in service.spec.task.container.mounts]
     changes += [
-        {"action": action, "name": name, "version": 1}
+        {"action": action, "name": name, "release": 1}
         for name in stacks
         for action in ("rollback-stack", "remove-stack", "stop-stack", "start-stack")
     ]
@@ -102,7 +102,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         "preview": changes,
         "shell": [{"task": name, "rows": 24, "columns": 80} for name in (*tasks, *services)],
         "stack-file": [{"name": name} for name in stacks],
-        "stack-changes": [{"name": name, "version": 2} for name in stacks],
+        "stack-changes": [{"name": name, "release": 2} for name in stacks],
         "logs": [{"tail": 9, "stack": stack}, *({"tail": 9, "targets": [name]} for name in (*services, *tasks))],
         "events": [{}, {"stack": stack}, {"service": services[0]}, {"node": "node-1"}],
         "explain": [{"kind": kind, "id": name} for kind, name in objects],
@@ -172,7 +172,7 @@ def test_a_limited_user_learns_nothing_of_other_stacks(sign_in: SignIn, shared: 
     admin.go("stacks")
     expect(admin.role("columnheader", "team")).to_be_visible()
     admin.go("stacks/shop")
-    expect(admin.page.locator(".lead")).to_contain_text("Owned by team shop. Version")
+    expect(admin.page.locator(".lead")).to_contain_text("Owned by team shop. Release")
     tab.go("services/shopping_web")
     expect(tab.role("heading", "There is no service or container shopping_web")).to_be_visible()
     tab.go("services/shop_web")

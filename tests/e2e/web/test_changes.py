@@ -11,7 +11,7 @@ from playwright.sync_api import Locator, expect
 from support.cluster.playground_driver import Playground, wait_for
 from support.web.browser import SignIn, Tab
 
-#: Version 2 becomes healthy when the test says so, and version 3 crashes.
+#: Release 2 becomes healthy when the test says so, and release 3 crashes.
 STACK = """\
 services:
   web:
@@ -24,13 +24,13 @@ services:
       replicas: 2
       update_config: {parallelism: 1, failure_action: pause}
 """
-#: A version that is replaced within its monitor period counts as one that never ran.
+#: A release that is replaced within its monitor period counts as one that never ran.
 IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n    deploy: {update_config: {monitor: 1ms}}\n"
 
 
 @pytest.mark.guarantee("the stable revision keeps serving")
 def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clean: Playground) -> None:
-    """Without a reload, the web UI shows each step of an update, why the next version fails, and the way back."""
+    """Without a reload, the web UI shows each step of an update, why the next release fails, and the way back."""
     clean.deploy("shop", STACK % 1, "--detach")
     tab = sign_in(clean)
     tab.role("link", "shop").first.click()
@@ -48,8 +48,8 @@ def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clea
                 Path(f"/proc/{pid}/root/go").touch()
             return len(pids) >= slot_count
 
-        wait_for(release, "a task of version 2")
-    expect(tab.text(re.compile(r"Version 2, [^.]* ago: succeeded"))).to_be_visible()
+        wait_for(release, "a task of release 2")
+    expect(tab.text(re.compile(r"Release 2, [^.]* ago: succeeded"))).to_be_visible()
 
     clean.deploy("shop", STACK % 3, "--detach")
     expect(tab.role("group", "Last output").first).to_contain_text("loading settings\nno key called TOKEN")
@@ -93,13 +93,13 @@ def test_a_file_is_written_edited_and_deployed(sign_in: SignIn, clean: Playgroun
     tab.role("button", "Show the plan").click()
     expect(tab.role("dialog").get_by_role("table", name="Changes")).to_contain_text("COLOUR")
     tab.confirm("Deploy")
-    expect(tab.text(re.compile(r"Version 2, [^.]* ago: succeeded"))).to_be_visible()
+    expect(tab.text(re.compile(r"Release 2, [^.]* ago: succeeded"))).to_be_visible()
     assert clean.orch("exec", "shop_web", "sh", "-c", "echo $COLOUR").stdout == "teal\n"
 
     tab.role("link", "History").click()
     tab.role("button", "Roll back to 1").click()
     tab.confirm("Roll back")
-    wait_for(lambda: [task.spec.container.env for task in clean.running("shop_web")] == [[]], "the first version")
+    wait_for(lambda: [task.spec.container.env for task in clean.running("shop_web")] == [[]], "the first release")
 
     tab.role("button", "Remove").click()
     tab.role("textbox", "Type its name").fill("shop")

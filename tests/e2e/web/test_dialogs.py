@@ -96,7 +96,7 @@ def test_a_file_is_edited_deployed_and_rolled_back(shop: Playground, sign_in: Si
     tab.role("checkbox", "I accept this").check()
     press(tab, "Deploy")
     expect(tab.role("table", "Changes")).to_contain_text("privileged")
-    tab.role("button", "Roll back to version 1").click()
+    tab.role("button", "Roll back to release 1").click()
     check(tab, "orch stack rollback shop --to 1")
     tab.role("checkbox", "Keep the present secrets").check()
     check(tab, "orch stack rollback shop --to 1 --keep-secrets")
@@ -105,7 +105,7 @@ def test_a_file_is_edited_deployed_and_rolled_back(shop: Playground, sign_in: Si
     check(tab, "deploy.replicas")
     assert tab.overflow() <= 0
     press(tab, "Roll back")
-    expect(tab.text("What version 3 changed")).to_be_visible()
+    expect(tab.text("What release 3 changed")).to_be_visible()
 
 
 def test_the_terminal_survives_a_flood_and_ends_with_its_user(shop: Playground, sign_in: SignIn) -> None:

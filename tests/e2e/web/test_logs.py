@@ -199,9 +199,9 @@ def test_a_preview_from_its_release_to_its_removal(sign_in: SignIn, nodes: Playg
     tab = sign_in(nodes)
     assert tab.page.locator(".board .stack", has_text=name).evaluate("(cell) => cell.scrollWidth <= cell.clientWidth")
     tab.go(f"stacks/{name}")
-    expect(tab.role("button", "Roll back to version 1")).to_be_visible()
+    expect(tab.role("button", "Roll back to release 1")).to_be_visible()
     nodes.orch("service", "rollback", f"{name}_web")
-    expect(tab.text(re.compile("Version 3, deployed.*service rollback"))).to_be_visible()
+    expect(tab.text(re.compile("Release 3, deployed.*service rollback"))).to_be_visible()
     expect(tab.role("button", re.compile("Roll back"))).to_have_count(0)
 
     nodes.orch("stack", "rm", name)

@@ -161,9 +161,9 @@ def test_the_promotion_names_failed_requests_before_the_rollout_has_failed(
     tab.role("button", "Promote").click()
     look(tab, "promote", "the canary has failed 1 of 1 request to site.localhost")
     tab.go("stacks/site")
-    tab.role("button", "Roll back to version 1").click()
+    tab.role("button", "Roll back to release 1").click()
     tab.confirm("Roll back")
-    expect(tab.text("Version 3, deployed")).to_be_visible()
+    expect(tab.text("Release 3, deployed")).to_be_visible()
     expect(tab.role("button", re.compile("Roll back"))).to_have_count(0)
     cluster.orch("stack", "rm", "site")
 

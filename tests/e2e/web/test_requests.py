@@ -109,7 +109,7 @@ def test_a_failing_canary_shows_on_the_board_and_in_the_chart(sign_in: SignIn, c
         expect(tab.role("region", "Tasks").get_by_role("row", name="bug")).to_contain_text("fails requests")
         legend = chart.get_by_role("list", name="Legend").get_by_role("listitem")
         expect(legend).to_have_text(["requests", "errors", "median", "95th percentile", "release"])
-        expect(chart).to_contain_text("version 2")
+        expect(chart).to_contain_text("release 2")
         check_view(tab)
         clean.orch("stack", "rollback", "cafe")
         expect(chart).to_contain_text("rollback to 1")
@@ -122,12 +122,12 @@ def test_a_failing_canary_shows_on_the_board_and_in_the_chart(sign_in: SignIn, c
     expect(usage.get_by_role("listitem")).to_have_text(["replica 1", "task runs", "release"])
     expect(usage.get_by_role("slider").locator(".release")).to_have_count(1)
     tab.go("stacks/cafe/history")
-    expect(tab.role("region", "Versions").get_by_role("row").nth(2).get_by_role("strong")).to_have_text("test:bug")
+    expect(tab.role("region", "Releases").get_by_role("row").nth(2).get_by_role("strong")).to_have_text("test:bug")
     check_view(tab)
 
 
 def test_promotions_and_automatic_rollbacks_are_marked(sign_in: SignIn, clean: Playground) -> None:
-    """Neither is a version of the stack."""
+    """Neither is a release of the stack."""
     stack = """
     services:
       web:

@@ -84,7 +84,7 @@ def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Pat
                     spec.services.append(template)
                 await agent.control.ApplyStack(ApplyStackRequest(spec=spec))
             stacks = await cluster.stacks.list(brief=True)
-            assert [version.number for version in stacks[0].history] == [2]
+            assert [release.number for release in stacks[0].history] == [2]
             page = await agent.control.List(ListRequest(kind=OBJECT_KIND_SERVICE, paged=True))
             assert page.ByteSize() < defaults.MESSAGE_BYTES
             services = await cluster.services.list(brief=True)

@@ -34,7 +34,7 @@ def test_deploy_survives_manager_kill(tmp_path: Path) -> None:
             assert {task.id for task in await agent.until(3)} == before
             assert agent.terms[-1] > term
             again = await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(3)))
-            assert again.version == 1, "the same stack again changes nothing"
+            assert again.release == 1, "the same stack again changes nothing"
         assert await manager.stop() == 0
 
     with_manager(tmp_path, scenario)

@@ -85,7 +85,7 @@ def test_a_deployer_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
             assert (first.number, first.author) == (1, "dave")
             assert first.spec.services[0].task.networks[0].target == "shop_net"
             await client.update(web(2))
-            assert [version.spec for version in (await client.stack()).history] == [first.spec]
+            assert [release.spec for release in (await client.stack()).history] == [first.spec]
 
             with pytest.raises(OrchError, match="used by service shop_web"):
                 await client.remove(types.OBJECT_KIND_NETWORK, "shop_net")
@@ -102,7 +102,7 @@ def test_a_deployer_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_concurrent_requests_form_one_version(tmp_path: Path) -> None:
+def test_concurrent_requests_form_one_release(tmp_path: Path) -> None:
     """Docker's client creates services in parallel. All write the stack, so the store runs some of them twice."""
 
     async def scenario(manager: ManagerProcess) -> None:
@@ -124,7 +124,7 @@ def test_concurrent_requests_form_one_version(tmp_path: Path) -> None:
         (("dave", DeployStep.SERVICES, "web", 1), False),
         (("dave", DeployStep.NETWORKS, "net", 1), False),
         (("rita", DeployStep.SERVICES, "db", 1), False),
-        (("dave", DeployStep.SERVICES, "db", defaults.STACK_VERSION_GAP_MS + 1), False),
+        (("dave", DeployStep.SERVICES, "db", defaults.STACK_RELEASE_GAP_MS + 1), False),
     ],
 )
 def test_requests_are_grouped_into_deploys(
@@ -136,7 +136,7 @@ def test_requests_are_grouped_into_deploys(
     assert (tracker.add("shop", RequestOrigin(request_fields[0]), *request_fields[1:]) is first) is is_same_deploy
 
 
-def test_a_deploy_does_not_overwrite_the_version_of_a_rollback() -> None:
+def test_a_deploy_does_not_overwrite_the_release_of_a_rollback() -> None:
     tracker = SeriesTracker()
     rollback = tracker.add("shop", RequestOrigin("dave", is_rollback=True), DeployStep.SERVICES, "web", 0)
     assert tracker.add("shop", RequestOrigin("dave"), DeployStep.SERVICES, "migrate", 1) is not rollback

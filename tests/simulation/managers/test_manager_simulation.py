@@ -199,11 +199,11 @@ def test_redeploy_resumes_paused_update() -> None:
         await cluster.apply(stack(desired))
         await asyncio.sleep(5)
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_PAUSED
-        version = cluster.store.all(Stack)[0].current.number
+        release = cluster.store.all(Stack)[0].current.number
         cluster.behaviour.broken_env = ""
         await cluster.apply(stack(desired))
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_UPDATING
-        assert cluster.store.all(Stack)[0].current.number == version
+        assert cluster.store.all(Stack)[0].current.number == release
         await cluster.converge()
         await asyncio.sleep(7)  # the evaluation waits for a heartbeat, and looks for it once a second
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_COMPLETED
@@ -233,7 +233,7 @@ def test_config_change_updates_its_users() -> None:
         assert cluster.store.all(Service)[0].spec_version == 4
         named = [config for config in cluster.store.all(Config) if config.spec.annotations.name == "shop_settings"]
         assert [config.spec.data for config in named] == [b"content 3"]
-        # Each version in the history keeps its content, for rollbacks.
+        # Each release in the history keeps its content, for rollbacks.
         assert len(cluster.store.all(Config)) == 4
         await cluster.finish()
 

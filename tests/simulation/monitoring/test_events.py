@@ -62,7 +62,7 @@ async def crash(cluster: SimulatedCluster) -> Task:
 
 
 def test_a_deploy_is_a_handful_of_sentences(tmp_path: Path) -> None:
-    """They name the author, the version and the status, however many replicas there are."""
+    """They name the author, the release and the status, however many replicas there are."""
 
     async def scenario() -> None:
         async with shop(tmp_path, 40) as cluster:
@@ -70,9 +70,9 @@ def test_a_deploy_is_a_handful_of_sentences(tmp_path: Path) -> None:
             await cluster.remove("shop")
             await asyncio.sleep(5)
             assert await story(cluster, filters=[Filter(key="stack", values=["shop"])]) == [
-                "shop version 1 deployed by eve",
+                "shop release 1 deployed by eve",
                 "shop_web created by eve",
-                "shop version 1 succeeded",
+                "shop release 1 succeeded",
                 "shop_web scaled by eve: from 40 to 30",
                 "shop removed by eve",
                 "shop_web removed by eve",
@@ -166,7 +166,7 @@ def test_lost_events_are_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
             monkeypatch.undo()
             await cluster.scale("shop_web", 1)
             assert (await story(cluster))[-3:] == [
-                "shop version 1 succeeded",
+                "shop release 1 succeeded",
                 "history is incomplete: no reachable manager has the events up to this time",
                 "shop_web scaled by eve: from 10 to 1",
             ]

@@ -204,7 +204,7 @@ def test_a_rollback_restores_the_platforms_without_the_registry(images: Images, 
 
 @pytest.mark.parametrize("entrance", ["deploy", "deploy what has changed", "update"])
 def test_learning_the_platforms_is_not_a_change(images: Images, entrance: str) -> None:
-    """A pin that lacks them gets them without a new task, revision or version, and has them after a rollback."""
+    """A pin that lacks them gets them without a new task, revision or release, and has them after a rollback."""
     on_arm = 'task {placement {constraints: "node.id==node1"}}'
     images.pulled, images.tells_platforms = {("node0", "both")}, False
 

@@ -39,7 +39,7 @@ ROUTE = 'endpoint {routes {host: "shop.test" port: 80}}'
 VOLUME = 'task {container {mounts {type: MOUNT_TYPE_VOLUME source: "shop_data" target: "/data"}}}'
 
 
-def version(number: int, replicas: int = 3, fields: str = "", canaries: int = 1) -> StackSpec:
+def release(number: int, replicas: int = 3, fields: str = "", canaries: int = 1) -> StackSpec:
     mode = "" if GLOBAL in fields else f"mode {{replicated {{replicas: {replicas}}}}}"
     return shop(f'task {{container {{env: "V={number}"}}}} canary {{replicas: {canaries}}} {mode} {fields}')
 
@@ -77,7 +77,7 @@ def test_an_update_waits_for_promotion(
     """The first deploy does not stop. A later one does, across a new leader and the same deploy again."""
 
     async def scenario() -> None:
-        first, second = (version(number, replicas, fields + order, canaries) for number in (1, 2))
+        first, second = (release(number, replicas, fields + order, canaries) for number in (1, 2))
         async with deployed(first) as cluster:
             assert serving(cluster) == {1: replicas}
             plan = await cluster.manager.control.stacks.plan(ApplyStackRequest(spec=second))
@@ -109,9 +109,9 @@ def test_a_rollback_replaces_only_the_canary(how: str, replicas: int) -> None:
     """The stable version stays the target, although a third version and a restart have replaced the canary."""
 
     async def scenario() -> None:
-        async with deployed(version(1, replicas), version(2, replicas)) as cluster:
+        async with deployed(release(1, replicas), release(2, replicas)) as cluster:
             stable = {task.id for task in live(cluster) if number_of(task) == 1}
-            await cluster.deploy(version(3, replicas))
+            await cluster.deploy(release(3, replicas))
             await request(cluster, restart=True)
             assert serving(cluster) == {1: len(stable), 3: 1}
             if how == "service":
@@ -120,10 +120,10 @@ def test_a_rollback_replaces_only_the_canary(how: str, replicas: int) -> None:
                 await client(cluster).stacks.rollback("shop")
                 await asyncio.sleep(15)
             else:
-                await cluster.deploy(version(1, replicas))
+                await cluster.deploy(release(1, replicas))
             assert serving(cluster) == {1: replicas}
             assert stable <= cluster.running().keys()
-            await cluster.deploy(version(3, replicas))
+            await cluster.deploy(release(3, replicas))
             assert serving(cluster) == {1: len(stable), 3: 1}
 
     run(scenario())
@@ -133,7 +133,7 @@ def test_the_share_and_the_counts_change_without_a_restart() -> None:
     """Nodes have the share before the canary exists. Scaling adds and removes stable tasks."""
 
     def shared(number: int, traffic: float, canaries: int = 1) -> StackSpec:
-        return version(number, 3, f"{ROUTE} canary {{traffic: {traffic}}}", canaries)
+        return release(number, 3, f"{ROUTE} canary {{traffic: {traffic}}}", canaries)
 
     async def scenario() -> None:
         async with deployed(shared(1, 0.1)) as cluster:
@@ -172,7 +172,7 @@ def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
     """That holds for a crash, a failed node and a drain, long after the progress deadline."""
 
     async def scenario() -> None:
-        async with deployed(version(1, replicas, ROLL_BACK), version(2, replicas, ROLL_BACK)) as cluster:
+        async with deployed(release(1, replicas, ROLL_BACK), release(2, replicas, ROLL_BACK)) as cluster:
             held = serving(cluster)
             host_of(cluster, 1).end_programs(task_states.FAILED)
             await asyncio.sleep(10)
@@ -196,7 +196,7 @@ def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
     """Without any canary, a lost node and scaling up bring more tasks of the version that ran."""
 
     async def scenario() -> None:
-        first, second = version(1, replicas, order), version(2, replicas, order)
+        first, second = release(1, replicas, order), release(2, replicas, order)
         second.services[0].ClearField("canary")
         async with deployed(first) as cluster:
             cluster.behaviour.broken_env = "V=2"
@@ -219,16 +219,16 @@ def test_a_failing_canary_triggers_the_failure_action(failure: str, replicas: in
 
     async def scenario() -> None:
         fields = ROLL_BACK + "update {max_failure_ratio: 0.5}"
-        async with deployed(version(1, replicas, fields)) as cluster:
+        async with deployed(release(1, replicas, fields)) as cluster:
             cluster.behaviour.broken_env = "V=2" * (failure == "start")
-            await cluster.deploy(version(2, replicas, fields + NOWHERE * (failure == "deadline")))
+            await cluster.deploy(release(2, replicas, fields + NOWHERE * (failure == "deadline")))
             if failure == "crash":
                 await asyncio.sleep(60)
                 host_of(cluster, 2).end_programs(task_states.FAILED)
                 await asyncio.sleep(15)
             assert (serving(cluster), phase(cluster)) == ({1: replicas}, objects.ROLLOUT_PHASE_ROLLED_BACK)
             cluster.behaviour.broken_env = ""
-            await cluster.deploy(version(2, replicas, fields))
+            await cluster.deploy(release(2, replicas, fields))
             assert serving(cluster)[2] == 1, "the earlier failure does not count"
 
     run(scenario())
@@ -239,8 +239,8 @@ def test_what_users_see(replicas: int) -> None:
     """The wait ends at the canary, the lists mark it, and Docker's client is told that the update has paused."""
 
     async def scenario() -> None:
-        async with deployed(version(1, replicas)) as cluster:
-            await cluster.apply(version(2, replicas))
+        async with deployed(release(1, replicas)) as cluster:
+            await cluster.apply(release(2, replicas))
             last = await last_progress(client(cluster).services.wait("shop_web"))
             assert (last.outcome, last.awaiting_promotion) == (orch.Outcome.CONVERGED, ["shop_web"])
             assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
@@ -262,10 +262,10 @@ def test_what_users_see(replicas: int) -> None:
 
 
 def test_dependants_wait_for_the_promotion() -> None:
-    """The deploy's wait still ends, and repeating the deploy does not release them."""
+    """The deploy's wait still ends, and repeating the deploy does not promote them."""
 
     def with_dependant(number: int) -> StackSpec:
-        spec, front = version(number), service("front", 1)
+        spec, front = release(number), service("front", 1)
         front.task.container.env.append(f"V={number}")
         front.depends_on.add(service="shop_web", required=True)
         spec.services.extend([front, service("edge", 1)])
@@ -296,10 +296,10 @@ def test_each_version_keeps_its_port() -> None:
         return described.routes[0].port, earlier
 
     async def scenario() -> None:
-        async with deployed(version(1, 3, ROUTE.replace("80", "79")), version(1, 3, ROUTE)) as cluster:
+        async with deployed(release(1, 3, ROUTE.replace("80", "79")), release(1, 3, ROUTE)) as cluster:
             assert ports(cluster) == (80, {})
             for port in (81, 82):
-                await cluster.deploy(version(2, 3, ROUTE.replace("80", str(port))))
+                await cluster.deploy(release(2, 3, ROUTE.replace("80", str(port))))
                 assert (serving(cluster), ports(cluster)) == ({1: 2, 2: 1}, (port, {"shop.test": 80}))
             await cluster.roll_back()
             assert (serving(cluster), ports(cluster)) == ({1: 3}, (80, {}))
@@ -311,8 +311,8 @@ def test_a_service_stays_reachable_for_a_while_after_its_last_route() -> None:
     """The requests in flight need its network on the ingress nodes."""
 
     async def scenario() -> None:
-        async with deployed(version(1, 3, ROUTE)) as cluster:
-            await cluster.apply(version(1))
+        async with deployed(release(1, 3, ROUTE)) as cluster:
+            await cluster.apply(release(1))
             for expected in (True, False):
                 await asyncio.sleep(20)
                 assert any(on.carries_routes for on in describe(cluster.store, cluster.web).networks) == expected
@@ -325,9 +325,9 @@ def test_a_full_quota_leaves_room_for_a_canary(replicas: int) -> None:
     """An additional canary shares its replica's part."""
 
     async def scenario() -> None:
-        async with deployed(version(1, replicas)) as cluster:
+        async with deployed(release(1, replicas)) as cluster:
             await cluster.set_team(tasks=replicas, domains=[route.host for route in cluster.web.spec.endpoint.routes])
-            await cluster.deploy(version(2, replicas))
+            await cluster.deploy(release(2, replicas))
             assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
             await request(cluster, promote=True)
             assert serving(cluster) == {2: replicas}
@@ -341,7 +341,7 @@ def test_a_canary_with_a_host_port(replicas: int, mode: str) -> None:
     fields = f"{mode} endpoint {{ports {{target_port: 80 published_port: 8080 mode: PUBLISH_MODE_HOST}}}}"
 
     async def scenario() -> None:
-        async with deployed(version(1, replicas, fields), version(2, replicas, fields)) as cluster:
+        async with deployed(release(1, replicas, fields), release(2, replicas, fields)) as cluster:
             assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
             assert len({task.node_id for task in live(cluster)}) == len(live(cluster))
             await request(cluster, promote=True)
@@ -354,7 +354,7 @@ def test_a_crash_of_another_service_does_not_fail_a_waiting_release() -> None:
     """A canary may wait for days, and the services that had succeeded are no longer on trial."""
 
     def with_neighbour(number: int) -> StackSpec:
-        spec = version(number)
+        spec = release(number)
         spec.services.append(service("db", 1))
         spec.services[-1].task.restart.delay_ms = 5000
         return spec
@@ -377,7 +377,7 @@ def test_a_volume_gets_no_second_writer() -> None:
     """Canaries take over slots instead of doubling them, and a single replica is refused."""
 
     async def scenario() -> None:
-        specs = [version(number, 2, VOLUME, canaries=2) for number in (1, 2)]
+        specs = [release(number, 2, VOLUME, canaries=2) for number in (1, 2)]
         for spec in specs:
             spec.volumes.add().annotations.name = "shop_data"
         async with deployed(*specs) as cluster:
@@ -392,8 +392,8 @@ def test_removing_the_setting_promotes() -> None:
     """A file without `canary` asks for a plain update."""
 
     async def scenario() -> None:
-        async with deployed(version(1), version(2)) as cluster:
-            spec = version(2)
+        async with deployed(release(1), release(2)) as cluster:
+            spec = release(2)
             spec.services[0].ClearField("canary")
             await cluster.deploy(spec)
             assert serving(cluster) == {2: 3}
@@ -404,7 +404,7 @@ def test_removing_the_setting_promotes() -> None:
 async def _random_event(cluster: Cluster, rng: random.Random, fields: str) -> None:
     what = rng.choice(("deploy", "deploy", "deploy", "scale", "promote", "rollback", "restart", "node", "leader"))
     if what == "deploy":
-        await cluster.apply(version(rng.randint(1, 4), rng.randint(1, 4), fields, rng.randint(1, 2)))
+        await cluster.apply(release(rng.randint(1, 4), rng.randint(1, 4), fields, rng.randint(1, 2)))
     elif what == "scale":
         await cluster.scale("shop_web", rng.randint(0, 5))
     elif what == "node":
@@ -425,7 +425,7 @@ def test_random_histories_end_at_a_canary_or_converge(seed: int) -> None:
     async def scenario() -> None:
         rng = random.Random(seed)
         fields = rng.choice(("", START_FIRST)) + rng.choice(("", "", "", GLOBAL))
-        async with deployed(version(1, 3, fields)) as cluster:
+        async with deployed(release(1, 3, fields)) as cluster:
             for _ in range(12):
                 with suppress(OrchError):
                     await _random_event(cluster, rng, fields)
@@ -452,7 +452,7 @@ def test_what_the_stable_version_uses_cannot_be_removed(*, is_paused: bool) -> N
     """Its tasks need it, and so do their replacements."""
 
     async def scenario() -> None:
-        first, second = version(1, 3, 'task {container {secrets {secret_name: "shop_key"}}}'), version(2)
+        first, second = release(1, 3, 'task {container {secrets {secret_name: "shop_key"}}}'), release(2)
         removal = RemoveRequest(kind=types.OBJECT_KIND_SECRET, reference="shop_key")
         for spec in (first, second):
             spec.secrets.add(data=b"key").annotations.name = "shop_key"
@@ -475,7 +475,7 @@ def test_stable_tasks_are_replaced_on_their_own_networks(*, joins: bool) -> None
     """One of the versions has no networks, so only its tasks keep the ingress network."""
 
     async def scenario() -> None:
-        specs = [version(number, 1, ROUTE) for number in (1, 2)]
+        specs = [release(number, 1, ROUTE) for number in (1, 2)]
         specs[not joins].services[0].task.ClearField("networks")
         async with deployed(*specs) as cluster:
             held = serving(cluster)

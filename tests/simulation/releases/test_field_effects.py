@@ -68,7 +68,7 @@ NOT_IN_STACKS = {
 }
 
 
-def version(fields: str) -> StackSpec:
+def release(fields: str) -> StackSpec:
     spec = shop(fields)
     spec.services.append(service("db", 1))
     spec.networks.add().annotations.name = "back"
@@ -84,13 +84,13 @@ def test_every_part_has_a_sample() -> None:
 @pytest.mark.parametrize("rollback", BOTH)
 @pytest.mark.parametrize("part", SAMPLES)
 def test_a_change_has_its_declared_effect(part: str, rollback: str) -> None:
-    """Version 2 changes the program, and version 3 only this part."""
+    """Release 2 changes the program, and release 3 only this part."""
     base, change = SAMPLES[part]
     expected, value = BEHAVIOURS[effects.EFFECTS[part]], attrgetter(part)
 
     async def scenario() -> None:
-        async with deployed(version(base), version(base + V2)) as cluster:
-            before, third = cluster.web.spec, version(base + V2 + change)
+        async with deployed(release(base), release(base + V2)) as cluster:
+            before, third = cluster.web.spec, release(base + V2 + change)
             tasks = {task.id for task in web_tasks(cluster)} & cluster.running().keys()
             plan = await cluster.manager.control.stacks.plan(ApplyStackRequest(spec=third))
             (planned,) = (each for each in plan.changes if each.name == "shop_web")

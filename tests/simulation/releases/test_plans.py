@@ -150,7 +150,7 @@ def test_a_deploy_keeps_stored_contents_and_passwords() -> None:
             with pytest.raises(InvalidArgument, match="no content"):
                 await stacks.apply(ApplyStackRequest(spec=spec))
             spec.kept_secrets.extend(["key", "other"])
-            assert (await stacks.apply(ApplyStackRequest(spec=spec))).version == 1
+            assert (await stacks.apply(ApplyStackRequest(spec=spec))).release == 1
             assert [item.spec.data for item in cluster.store.all(Secret)] == [b"one"]
             assert cluster.store.all(Volume)[0].spec.driver_options["o"] == "password=hunter2"
             spec.secrets.add().annotations.name = "other"

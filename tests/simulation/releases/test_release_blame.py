@@ -42,7 +42,7 @@ def test_an_atomic_release_names_the_member_that_has_crashed(broken: str) -> Non
             assert failure.task_id
             await asyncio.sleep(60)
             (problem,) = problems(cluster).values()  # nobody may have watched the deploy
-            assert (problem.summary, problem.cause.partition(":")[0]) == ("was rolled back from version 2", broken)
+            assert (problem.summary, problem.cause.partition(":")[0]) == ("was rolled back from release 2", broken)
             await cluster.apply(pod())
             await cluster.apply(stack(member("web")))
             await asyncio.sleep(60)
@@ -103,7 +103,7 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
             assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_ROLLED_BACK
             assert [each.command for each in problems(cluster).values()] == ["orch stack rollback shop"]
             assert [each.repair for each in problems(cluster).values()] == [Repair(RepairKind.ROLL_BACK_STACK, "shop")]
-            assert (await client(cluster).stacks.rollback("shop")).restored_version == 1
+            assert (await client(cluster).stacks.rollback("shop")).restored_release == 1
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_SUCCEEDED
             assert not problems(cluster)

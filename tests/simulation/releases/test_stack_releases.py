@@ -215,7 +215,7 @@ def test_a_monitor_period_alone_is_no_rollback_config() -> None:
     run(scenario())
 
 
-def test_an_atomic_version_that_has_succeeded_awaits_no_rollback() -> None:
+def test_an_atomic_release_that_has_succeeded_awaits_no_rollback() -> None:
     async def scenario() -> None:
         async with deployed(shop()) as cluster:
             stacks = client(cluster).stacks

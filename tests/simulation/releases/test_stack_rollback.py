@@ -45,7 +45,7 @@ from support.simulation.virtual_time import run
 
 def phases(cluster: Cluster) -> list[str]:
     (stack,) = cluster.store.all(Stack)
-    return [enum_word(RolloutPhase, version.phase) for version in reversed([stack.current, *stack.history])]
+    return [enum_word(RolloutPhase, release.phase) for release in reversed([stack.current, *stack.history])]
 
 
 def with_worker(spec: StackSpec, version: str) -> StackSpec:
@@ -72,12 +72,12 @@ def test_the_leader_records_each_phase() -> None:
             await cluster.start()
             await asyncio.sleep(30)
             assert phases(cluster) == ["failed", "succeeded", "rolled_back", "paused", "superseded", "succeeded"]
-            with pytest.raises(FailedPrecondition, match="version 4 never ran"):
+            with pytest.raises(FailedPrecondition, match="release 4 never ran"):
                 await roll_back(cluster, 4)
-            with pytest.raises(NotFound, match="no version 9"):
+            with pytest.raises(NotFound, match="no release 9"):
                 await roll_back(cluster, 9)
-            assert (await roll_back(cluster)).restored_version == 2
-            assert (await roll_back(cluster, 5, force=True)).restored_version == 5
+            assert (await roll_back(cluster)).restored_release == 2
+            assert (await roll_back(cluster, 5, force=True)).restored_release == 5
 
     run(scenario())
 
@@ -104,9 +104,9 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
             assert {item.id: item.spec for item in cluster.store.all(Service)} == before
             assert len(tasks & cluster.running().keys()) == 3
             assert [item.spec.data for item in cluster.store.all(Secret) if not is_obsolete(item)] == [b"one"]
-            assert not diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
-            assert (await roll_back(cluster, request_id="once")).version == 3
-            with pytest.raises(FailedPrecondition, match="rolled back to version 1 already"):
+            assert not diff(cluster.store, DiffStackRequest(name="shop", from_release=1)).changes
+            assert (await roll_back(cluster, request_id="once")).release == 3
+            with pytest.raises(FailedPrecondition, match="rolled back to release 1 already"):
                 await roll_back(cluster)
             assert phases(cluster) == ["succeeded", "rolled_back", "succeeded"]
 
@@ -119,20 +119,20 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
 def test_a_rotated_secret_is_named_or_kept(rotation: str, *, keep: bool) -> None:
     """Also if it was rotated under a new name, or pruned since. A kept rotation does not use up the step."""
 
-    def release(version: str, content: bytes, name: str = "key") -> StackSpec:
+    def with_key(version: str, content: bytes, name: str = "key") -> StackSpec:
         spec = with_worker(shop(), version)
         spec.secrets.add(data=content).annotations.name = name
         spec.services[0].task.container.secrets.add(secret_name=name, file={"path": "key"})
         return spec
 
     async def scenario() -> None:
-        rotated = release("2", b"fresh", "key2" if rotation == "name" else "key")
-        async with deployed(release("1", b"leaked"), release("2", b"leaked"), rotated) as cluster:
+        rotated = with_key("2", b"fresh", "key2" if rotation == "name" else "key")
+        async with deployed(with_key("1", b"leaked"), with_key("2", b"leaked"), rotated) as cluster:
             if rotation == "pruned":
                 await cluster.deploy(shop())
             response = await roll_back(cluster, 0 if keep and rotation != "pruned" else 1, keep_secrets=keep)
             secret = cluster.store.get(Secret, cluster.web.spec.task.container.secrets[0].secret_id) or Secret()
-            assert (response.restored_version, secret.spec.data) == (1, b"fresh" if keep else b"leaked")
+            assert (response.restored_release, secret.spec.data) == (1, b"fresh" if keep else b"leaked")
             assert not is_obsolete(secret)
             assert ["older content of secret key " in text for text in response.warnings] == ([] if keep else [True])
             if not keep:
@@ -165,7 +165,7 @@ def test_scaling_and_labels_neither_use_up_the_step_nor_are_undone() -> None:
                 await edit(cluster, lambda spec, count=count: setattr(spec.mode.replicated, "replicas", count))  # type: ignore[misc]
             await cluster.scale("shop_web", 2)
             response = await roll_back(cluster)
-            assert response.warnings == ["service shop_web stays scaled to 2; version 1 had 3"]
+            assert response.warnings == ["service shop_web stays scaled to 2; release 1 had 3"]
             assert (environment(cluster), len(cluster.running())) == ([], 2)
             await cluster.deploy(shop(V3 + "mode {replicated {replicas: 5}}"))
             await roll_back(cluster)
@@ -175,7 +175,7 @@ def test_scaling_and_labels_neither_use_up_the_step_nor_are_undone() -> None:
 
 
 @pytest.mark.slow
-def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() -> None:
+def test_failed_deploys_do_not_push_out_the_last_good_release_or_its_images() -> None:
     """The history stays bounded, and so do the secrets and images that it keeps."""
 
     async def scenario() -> None:
@@ -189,7 +189,7 @@ def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() ->
             calling_as(Caller(CallerKind.LOCAL))
             images = [ImageNames(id=tag, names=[f"worker:{tag}"]) for tag in ("good", "5")]
             assert images_in_use(cluster.store, WantedImagesRequest(images=images)).ids == ["good"]
-            assert (await roll_back(cluster)).restored_version == 1
+            assert (await roll_back(cluster)).restored_release == 1
             await cluster.converge()
 
     run(scenario())
@@ -207,7 +207,7 @@ def test_a_program_that_only_had_no_replicas_is_not_restored(*, by_deploy: bool)
             cluster.behaviour.broken_env = "BROKEN=1"
             if by_deploy:
                 response = await cluster.manager.control.stacks.apply(ApplyStackRequest(spec=shop(BROKEN)))
-                assert response.last_good_version == 1
+                assert response.last_good_release == 1
             else:
                 stopped.services[0].task.container.env.append("FIX=1")
                 await cluster.deploy(stopped)
@@ -223,11 +223,11 @@ def test_a_service_that_stays_without_replicas_does_not_prevent_a_rollback() -> 
     """Afterwards, a diff has nothing to show, as a further rollback is refused."""
 
     async def scenario() -> None:
-        versions = [with_worker(shop(), "1"), with_worker(shop(V2), "2")]
-        for spec in versions:
+        releases = [with_worker(shop(), "1"), with_worker(shop(V2), "2")]
+        for spec in releases:
             spec.services[1].mode.replicated.replicas = 0
-        async with deployed(*versions) as cluster:
-            assert (await roll_back(cluster)).restored_version == 1
+        async with deployed(*releases) as cluster:
+            assert (await roll_back(cluster)).restored_release == 1
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
 
     run(scenario())
@@ -240,7 +240,7 @@ def test_a_change_of_routes_is_undone_separately(later: str) -> None:
     async def scenario() -> None:
         routed = V2 + " endpoint {routes {host: 'a.example.com' port: 80}} "
         async with deployed(shop(), shop(routed), shop(routed + later)) as cluster:
-            assert (await roll_back(cluster)).restored_version == 2
+            assert (await roll_back(cluster)).restored_release == 2
 
     run(scenario())
 
@@ -248,7 +248,7 @@ def test_a_change_of_routes_is_undone_separately(later: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("rollback", [roll_back, Cluster.roll_back], ids=["stack", "service"])
 def test_a_rollback_of_proxy_protocol_keeps_the_program(rollback: Callable[[Cluster], Awaitable[object]]) -> None:
-    """Version 3 only turns it on, which breaks a server that does not speak it. A later label changes nothing."""
+    """Release 3 only turns it on, which breaks a server that does not speak it. A later label changes nothing."""
 
     async def scenario() -> None:
         port = "endpoint {ports {target_port: 80 published_port: 8377}}"
@@ -265,15 +265,15 @@ def test_a_rollback_of_proxy_protocol_keeps_the_program(rollback: Callable[[Clus
 @pytest.mark.slow
 @pytest.mark.parametrize("worker", ["1", "2"])
 def test_a_release_that_a_service_rollback_has_undone_returns_only_by_number(worker: str) -> None:
-    """It has passed its monitoring, so it is the last version that ran."""
+    """It has passed its monitoring, so it is the last release that ran."""
 
     async def scenario() -> None:
         async with deployed(with_worker(shop(), "1"), with_worker(shop(V2), worker)) as cluster:
             await cluster.roll_back()
-            with pytest.raises(FailedPrecondition, match="version 2 would undo the rollback of shop_web"):
+            with pytest.raises(FailedPrecondition, match="release 2 would undo the rollback of shop_web"):
                 await roll_back(cluster)
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
-            assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the web UI would offer version 2"
+            assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the web UI would offer release 2"
             assert "V=2" not in environment(cluster)
             await roll_back(cluster, 2)
             assert "V=2" in environment(cluster)
@@ -288,7 +288,7 @@ def test_the_rest_of_a_failed_release_follows_a_service_rollback() -> None:
             cluster.behaviour.broken_env = "BROKEN=1"
             await cluster.deploy(with_worker(shop(BROKEN), "2"))
             await cluster.roll_back()
-            assert (await roll_back(cluster)).restored_version == 1
+            assert (await roll_back(cluster)).restored_release == 1
 
     run(scenario())
 
@@ -310,13 +310,13 @@ def test_a_failed_service_rollback_is_not_answered_with_the_abandoned_release() 
 
 
 def test_a_label_does_not_hide_a_service_rollback() -> None:
-    """A rollback skips the versions that only tune a release, and would arrive at the abandoned one."""
+    """A rollback skips the releases that only tune an earlier one, and would arrive at the abandoned one."""
 
     async def scenario() -> None:
         async with deployed(shop(), shop(V2)) as cluster:
             await cluster.roll_back()
             await cluster.deploy(shop('annotations {labels {key: "a" value: "b"}}'))
-            with pytest.raises(FailedPrecondition, match="version 2 would undo the rollback of shop_web"):
+            with pytest.raises(FailedPrecondition, match="release 2 would undo the rollback of shop_web"):
                 await roll_back(cluster)
 
     run(scenario())

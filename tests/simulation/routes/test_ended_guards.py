@@ -70,7 +70,7 @@ async def test_a_path_keeps_the_guard_that_it_took_from_its_wildcard(world: Worl
 
 @simulated
 async def test_the_declaration_may_have_left_the_history(world: World) -> None:
-    """Once no version has the host, the next change of routes forgets its guard."""
+    """Once no release has the host, the next change of routes forgets its guard."""
     await release(world, web=web(OFFICE), api=web("a.test/api"))
     for number in range(defaults.STACK_HISTORY + 2):
         await release(world, api=web("a.test/api", image=f"web:{number + 2}"))

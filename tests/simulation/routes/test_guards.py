@@ -97,7 +97,7 @@ async def test_a_guard_lasts_as_long_as_its_host(world: World) -> None:
 
 @simulated
 async def test_no_rollback_changes_who_enters(world: World) -> None:
-    """New passwords restart nothing. Only an open host gets the guard of the restored version."""
+    """New passwords restart nothing. Only an open host gets the guard of the restored release."""
     await world.deploy(web=web("a.test", image="web:0"), api=API)
     await world.settle()
     await world.deploy(key="ann:one", web=web(CLOSED), api=API)
@@ -107,8 +107,8 @@ async def test_no_rollback_changes_who_enters(world: World) -> None:
     assert passwords(world) == "ann:two"
     await world.settle()
     assert world.tasks() == tasks
-    for version, image in ((0, "web:0"), (2, "web:1")):
-        assert said(await world.roll_back_stack(to=version)).startswith("a.test keeps its latest guard")
+    for release, image in ((0, "web:0"), (2, "web:1")):
+        assert said(await world.roll_back_stack(to=release)).startswith("a.test keeps its latest guard")
         await world.settle()
         assert (passwords(world), world.spec().task.container.image) == ("ann:two", image)
     await world.deploy(key="ann:three", web=web(CLOSED, image="web:2"), api=API)
@@ -438,7 +438,7 @@ async def test_an_update_rebinds_a_login_only_if_it_changes_it(world: World) -> 
 
 @simulated
 async def test_a_failed_atomic_deploy_keeps_its_passwords(world: World) -> None:
-    """The restored version has no such secret, and prunes all else."""
+    """The restored release has no such secret, and prunes all else."""
     await world.deploy(web=web("a.test"))
     await world.settle()
     request = world.request(key="ann:one", web=web(CLOSED, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
@@ -478,7 +478,7 @@ async def test_a_guard_that_had_ended_returns_with_the_newest_passwords(world: W
 
 @simulated
 async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: World) -> None:
-    """Its secret was renamed, and it had got `allow`. A host that returns gets it even from an open version."""
+    """Its secret was renamed, and it had got `allow`. A host that returns gets it even from an open release."""
     await world.deploy(web=web("a.test"))
     await world.settle()
     await world.deploy(key="ann:one", web=web(CLOSED))
@@ -486,10 +486,10 @@ async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: Wor
     narrowed = web("{host: a.test, passwords: new, allow: [10.0.0.0/8]}")
     await world.deploy(key="ann:two", top="secrets: {new: {file: pem}}", web=narrowed)
     await world.settle()
-    for route, version in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
+    for route, release in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
         await world.deploy(web=web(route, image="web:2"))
         await world.settle()
-        assert "a.test keeps its latest guard" in said(await world.roll_back_stack(to=version))
+        assert "a.test keeps its latest guard" in said(await world.roll_back_stack(to=release))
         await world.settle()
         assert (passwords(world), in_force(world).guard.allow) == ("ann:two", ["10.0.0.0/8"])
         assert not is_obsolete(world.cluster.store.find(Secret, name="shop_new")[0])

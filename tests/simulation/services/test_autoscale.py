@@ -189,7 +189,7 @@ def test_deploys_and_rollbacks_keep_the_count() -> None:
         update = UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id="shop_web", spec=Spec(service=spec))
         assert "its replica count is 4, not 2" in (await cluster.manager.control.objects.update(update))[1][0]
         assert (cluster.count, cluster.store.all(Stack)[0].current.number) == (4, 1)
-        rollback = ApplyStackRequest(spec=StackSpec(name="shop"), rollback={"to_version": 1})
+        rollback = ApplyStackRequest(spec=StackSpec(name="shop"), rollback={"to_release": 1})
         for change in (lambda: cluster.apply(scaled(CPU, V2)), cluster.roll_back, lambda: stacks.apply(rollback)):
             await change()
             assert await cluster.counts_during(15) == [4]
@@ -232,7 +232,7 @@ def test_a_pod_grows_as_a_whole() -> None:
         index = cluster.store.index
         await cluster.apply(with_sidecar(scaled(REQUESTS)))
         assert cluster.store.index == index
-        assert not diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
+        assert not diff(cluster.store, DiffStackRequest(name="shop", from_release=1)).changes
 
     simulate(scenario, with_sidecar(scaled(REQUESTS)))
 
@@ -245,7 +245,7 @@ def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
         await cluster.deploy(with_sidecar(scaled(REQUESTS, V2, most=6)))
         await cluster.scale("shop_web", 4)
         response = await roll_back(cluster)
-        assert (response.restored_version, cluster.web.spec.autoscale.max_replicas) == (2, 5)
+        assert (response.restored_release, cluster.web.spec.autoscale.max_replicas) == (2, 5)
         assert (response.warnings, len(cluster.running())) == ([], 8)
 
     simulate(scenario, with_sidecar(scaled(REQUESTS)))

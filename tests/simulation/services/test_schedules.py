@@ -82,7 +82,7 @@ def simulated(scenario: Callable[[ScheduleCluster], Awaitable[None]]) -> Callabl
 
 @simulated
 async def test_a_deploy_neither_starts_nor_stops_a_run(cluster: ScheduleCluster) -> None:
-    """Nothing waits for the first run, a change applies to the next one, and a run is no version of the stack."""
+    """Nothing waits for the first run, a change applies to the next one, and a run is no release of the stack."""
     spec, web = scheduled(), service("web", 1)
     web.depends_on.add(service="shop_job", condition=DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, required=True)
     await cluster.deploy(spec, web)
@@ -111,7 +111,7 @@ async def test_a_stack_rollback_undoes_only_the_new_schedule(cluster: ScheduleCl
         await cluster.deploy(spec)
     await cluster.manager.control.stacks.apply(ApplyStackRequest(spec={"name": "shop"}, rollback={}))
     assert (cluster.job.spec.schedule.cron, cluster.job.spec.task.container.image) == ("@daily", "job:2")
-    (change,) = diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
+    (change,) = diff(cluster.store, DiffStackRequest(name="shop", from_release=1)).changes
     assert (change.change, {field.restarts_tasks for field in change.fields}) == (CHANGE_KIND_UPDATE, {False})
 
 

@@ -151,7 +151,7 @@ async def test_a_withdrawn_privilege_stays_out_of_reach(cluster: TeamCluster) ->
     with pytest.raises(FailedPrecondition):
         await cluster.update(DEPLOYER, "shop_web", rollback=True)
     with pytest.raises(PermissionDenied, match="uses privileged"):
-        await cluster.deploy(DEPLOYER, StackSpec(name="shop"), rollback={"to_version": 1})
+        await cluster.deploy(DEPLOYER, StackSpec(name="shop"), rollback={"to_release": 1})
 
 
 @with_teams

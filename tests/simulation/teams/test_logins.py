@@ -102,15 +102,15 @@ def test_no_request_can_name_an_internal_object() -> None:
 
 
 def test_a_login_lasts_until_it_is_replaced_or_its_owner_is_removed() -> None:
-    """It makes no version of its stack, and survives a prune, a rollback and a refused request."""
+    """It makes no release of its stack, and survives a prune, a rollback and a refused request."""
 
     async def scenario() -> None:
         async with with_logins() as cluster:
             api, stack_id = cluster.manager.control, cluster.store.all(Stack)[0].id
-            assert (await api.ApplyStack(shop(OTHER), None)).version == 1
+            assert (await api.ApplyStack(shop(OTHER), None)).release == 1
             await api.ApplyStack(shop(replicas=2), None)
             rollback, as_secret = shop(), shop(LOGIN)
-            rollback.rollback.to_version = 1
+            rollback.rollback.to_release = 1
             await api.ApplyStack(rollback, None)
             as_secret.spec.secrets.add(registry=HUB, data=b"x").annotations.name = f"shop_login.{HUB}"
             for refused in (as_secret, shop(RegistryLogin(registry=HUB)), shop(RegistryLogin(identity_token="t"))):

@@ -77,7 +77,7 @@ async def test_an_administrator_confirms_root_once(cluster: TeamCluster) -> None
     await cluster.deploy(LOCAL, spec)
     spec.services[0].task.container.image = "web:2"
     again = await cluster.deploy(LOCAL, spec, confirm_grants=True)
-    assert (again.version, [grant.is_new for grant in again.grants]) == (3, [False, False])
+    assert (again.release, [grant.is_new for grant in again.grants]) == (3, [False, False])
 
 
 @simulated
@@ -170,7 +170,7 @@ async def test_an_allowance_stays_until_nothing_can_use_it(cluster: TeamCluster)
     await cluster.update(DEPLOYER, "shop_web", promote=True)
     await asyncio.sleep(30)
     assert "shop_web can no longer be rolled back" in (await set_team(cluster)).warnings[0]
-    rollback = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_version": 1, "force": True})
+    rollback = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_release": 1, "force": True})
     with pytest.raises(FailedPrecondition, match="no previous"):
         await cluster.update(LOCAL, "shop_web", rollback=True)
     with pytest.raises(PermissionDenied, match="bind:/srv/shop"):
@@ -196,7 +196,7 @@ async def test_adoption_and_removal_replace_no_task(cluster: TeamCluster) -> Non
     with pytest.raises(FailedPrecondition, match="shop-mon_agent uses bind:/proc"):
         await set_team(cluster, adopt=True)
     assert (await set_team(cluster, adopt=True, kept=["shop-mon"])).transferred == ["stack shop"]
-    assert (await cluster.deploy(DEPLOYER, stack(mounting("web")))).version == 1
+    assert (await cluster.deploy(DEPLOYER, stack(mounting("web")))).release == 1
     assert [secret.team for secret in cluster.store.all(Secret)] == [""]
     await cluster.remove("shop-mon")
     await asyncio.sleep(30)
@@ -239,8 +239,8 @@ async def test_no_socket_of_a_team_passes_to_the_administrators(cluster: TeamClu
     assert "review" in (await remove_team(cluster)).warnings[0]
     with pytest.raises(FailedPrecondition, match="no previous"):
         await cluster.update(LOCAL, "shop_b", rollback=True)
-    with pytest.raises(NotFound, match="no version 1"):
-        await cluster.deploy(LOCAL, stack(), rollback={"to_version": 1})
+    with pytest.raises(NotFound, match="no release 1"):
+        await cluster.deploy(LOCAL, stack(), rollback={"to_release": 1})
 
 
 @simulated
@@ -323,7 +323,7 @@ async def test_a_directory_is_taken_away_with_a_warning(cluster: TeamCluster) ->
 
 @simulated
 async def test_placement_holds_for_present_and_future_services(cluster: TeamCluster) -> None:
-    """It cannot be set against a running task, and neither setting nor lifting it is a new version."""
+    """It cannot be set against a running task, and neither setting nor lifting it is a new release."""
     await set_team(cluster)
     await cluster.deploy(DEPLOYER, stack(mounting("web")))
     await cluster.converge()
@@ -331,7 +331,7 @@ async def test_placement_holds_for_present_and_future_services(cluster: TeamClus
     with pytest.raises(FailedPrecondition, match="does not meet"):
         await set_team(cluster, constraints=[f"node.id != {first.node_id}"])
     await set_team(cluster, constraints=[f"node.id == {first.node_id}"])
-    assert (await cluster.deploy(DEPLOYER, stack(mounting("web")))).version == 1
+    assert (await cluster.deploy(DEPLOYER, stack(mounting("web")))).release == 1
     everywhere = mounting("agent")
     getattr(everywhere.mode, "global").SetInParent()
     await cluster.deploy(DEPLOYER, stack(mounting("web"), everywhere))
@@ -339,7 +339,7 @@ async def test_placement_holds_for_present_and_future_services(cluster: TeamClus
     assert [task.node_id for task in cluster.store.all(Task)] == [first.node_id] * 2
     await set_team(cluster)
     await cluster.converge()
-    assert (await cluster.deploy(DEPLOYER, stack(mounting("web"), everywhere))).version == 2
+    assert (await cluster.deploy(DEPLOYER, stack(mounting("web"), everywhere))).release == 2
     assert cluster.task("shop_web").id == first.id
 
 

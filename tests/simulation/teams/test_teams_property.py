@@ -213,7 +213,7 @@ def note_known(store: StoreReader, known: defaultdict[str, set[str]]) -> None:
 
 
 def note_adopted(before: dict[str, Any], after: dict[str, Any], known: defaultdict[str, set[str]]) -> None:
-    """An adopted stack brings its history, which has the IDs of what its earlier versions used."""
+    """An adopted stack brings its history, which has the IDs of what its earlier releases used."""
     for item in after.values():
         if isinstance(item, Stack) and item.team != before.get(item.id, item).team:
             data = item.SerializeToString()

@@ -106,7 +106,7 @@ async def test_only_a_deploy_ends_a_backup_and_it_warns(cluster: TeamCluster) ->
     await deploy(cluster, shop(""))
     task_id = cluster.task("shop_db").id
     await deploy(cluster, shop())
-    assert "keeps its present" in await deploy(cluster, StackSpec(name="shop"), rollback={"to_version": 1})
+    assert "keeps its present" in await deploy(cluster, StackSpec(name="shop"), rollback={"to_release": 1})
     assert cron_of(cluster) == "@daily"
     assert "no longer backed up" in await deploy(cluster, shop(""))
     assert (cron_of(cluster), cluster.task("shop_db").id) == ("", task_id)

@@ -54,7 +54,7 @@ async def delete(cluster: SimulatedCluster) -> list[str]:
 
 @simulated
 async def test_own_volumes_go_and_external_ones_stay(cluster: SimulatedCluster) -> None:
-    """That covers slots and earlier versions, and still holds when the stack is gone. A prefix proves nothing."""
+    """That covers slots and earlier releases, and still holds when the stack is gone. A prefix proves nothing."""
     slots = "{{.Service.Name}}-{{.Task.Slot}}"
     await deploy(cluster, "app_x", "app_x_data", slots)
     await deploy(cluster, "app", "app_old", "app_precious", slots, replicas=2)

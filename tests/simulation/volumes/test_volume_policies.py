@@ -142,7 +142,7 @@ async def test_a_copy_follows_its_policy_in_both_directions(harness: Harness) ->
     assert harness.copy().is_subvolume
     task_id = harness.task_id()
     assert not await harness.deploy(shop(data=STANDBY))
-    await harness.deploy(StackSpec(name="shop"), rollback={"to_version": 2})
+    await harness.deploy(StackSpec(name="shop"), rollback={"to_release": 2})
     assert (policies_of(harness.cluster.store, "data").standby_ms, harness.task_id()) == (60_000, task_id)
     assert "to a plain directory" in (await harness.deploy(shop(data={})))[-1]
     assert not harness.copy().is_subvolume

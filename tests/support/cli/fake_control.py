@@ -28,7 +28,7 @@ from orch_model.services.task_counts import count_tasks
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
-from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Stack, StackVersion, Task
+from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Stack, StackRelease, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import (
     OBJECT_KIND_NODE,
@@ -128,7 +128,7 @@ class FakeControl(ControlServicer):
         if self.refuse:
             raise FailedPrecondition("cannot deploy stack shop", self.refuse, "do something")
         self.applied.append(request)
-        stack = Stack(id="stack1", current=StackVersion(number=1, spec=request.spec, author=request.author))
+        stack = Stack(id="stack1", current=StackRelease(number=1, spec=request.spec, author=request.author))
         stack.annotations.name = request.spec.name
         self.put(OBJECT_KIND_STACK, stack)
         changes = []
@@ -144,7 +144,7 @@ class FakeControl(ControlServicer):
             task = asyncio.create_task(self._run(self.on_apply(self)))
             self.running.add(task)
             task.add_done_callback(self.running.discard)
-        return control.ApplyStackResponse(stack_id="stack1", version=1, changes=changes)
+        return control.ApplyStackResponse(stack_id="stack1", release=1, changes=changes)
 
     async def _run(self, steps: AsyncIterator[None]) -> None:
         async for _ in steps:

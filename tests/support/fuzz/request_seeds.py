@@ -128,7 +128,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/ListStackVolumes": {"stack": "shop"},
         "Control/RemoveStackVolume": {"stack": "gone", "volume": "gone_data", "node_ids": ["node0"]},
         "Control/RemoveStack": {"name": "shop"},
-        "Control/DiffStack": {"name": "shop", "from_version": 1},
+        "Control/DiffStack": {"name": "shop", "from_release": 1},
         "Control/Get": named,
         "Control/Remove": named,
         "Control/List": {"kind": "OBJECT_KIND_TASK"},

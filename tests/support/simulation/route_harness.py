@@ -84,7 +84,7 @@ class World:
         return await self.call("Update", control.UpdateRequest(kind=SERVICE, id=name, rollback=True), user)
 
     async def roll_back_stack(self, user: Caller = ADMIN, *, to: int = 0) -> Any:
-        request = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_version": to})
+        request = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_release": to})
         return await self.call("ApplyStack", request, user)
 
     async def configure(self, **fields: Any) -> None:

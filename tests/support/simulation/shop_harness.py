@@ -143,7 +143,7 @@ def programs(cluster: Cluster) -> list[str]:
 async def roll_back(
     cluster: Cluster, to: int = 0, *, force: bool = False, keep_secrets: bool = False, request_id: str = ""
 ) -> ApplyStackResponse:
-    rollback = StackRollback(to_version=to, force=force, keep_secrets=keep_secrets)
+    rollback = StackRollback(to_release=to, force=force, keep_secrets=keep_secrets)
     request = ApplyStackRequest(spec=StackSpec(name="shop"), rollback=rollback, request_id=request_id)
     response = await cluster.manager.control.stacks.apply(request)
     await asyncio.sleep(15)

@@ -144,17 +144,17 @@ class Requests:
         return "Update", request
 
     def _steer(self) -> Request:
-        service, version = self._reference(Service), self._rng.randrange(1, 4)
+        service, release = self._reference(Service), self._rng.randrange(1, 4)
         update = control.UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id=service)
         setattr(update, self._rng.choice(["rollback", "rollback", "restart", "pause", "resume"]), True)
-        rollback = control.StackRollback(to_version=version, force=True)
+        rollback = control.StackRollback(to_release=release, force=True)
         requests: list[Request] = [
             ("Update", update),
             ("Update", update),
             ("PlanUpdate", update),
             ("ApplyStack", control.ApplyStackRequest(spec={"name": self._stack}, rollback=rollback)),
-            ("ScaleServices", control.ScaleServicesRequest(scales=[{"service": service, "replicas": version - 1}])),
-            ("HoldStack", control.HoldStackRequest(name=self._stack, stop=version == 1)),
+            ("ScaleServices", control.ScaleServicesRequest(scales=[{"service": service, "replicas": release - 1}])),
+            ("HoldStack", control.HoldStackRequest(name=self._stack, stop=release == 1)),
             ("Rebalance", control.RebalanceRequest()),
         ]
         return self._rng.choice(requests)

@@ -55,7 +55,7 @@ def restarting(
 
 
 def in_stack(snapshot: Snapshot) -> Snapshot:
-    """Puts all services into the stack `shop`. Its ID is `k`, and its version 2 was deployed an hour ago."""
+    """Puts all services into the stack `shop`. Its ID is `k`, and its release 2 was deployed an hour ago."""
     stack = Stack(id="k", annotations={"name": "shop"}, current={"number": 2, "deployed_at_unix_ms": NOW - 60 * MINUTE})
     for service in snapshot.services.values():
         service.stack_id = stack.id

@@ -69,7 +69,7 @@ def test_a_timeout_is_an_error_with_the_outcome(tmp_path: Path) -> None:
     with_shop(tmp_path, FakeControl(on_apply=one_crashes), scenario)
 
 
-def test_a_rollback_of_the_latest_version_is_reported_later(tmp_path: Path) -> None:
+def test_a_rollback_of_the_latest_release_is_reported_later(tmp_path: Path) -> None:
     """A client that starts to wait after the rollback learns of it, unless the stack was deployed again since."""
     fake = FakeControl(on_apply=all_run)
 

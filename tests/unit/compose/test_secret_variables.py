@@ -41,7 +41,7 @@ def test_a_wrong_value_is_refused_with_its_line(setting: str, data: str, reason:
 def test_variables_survive_an_export_and_an_update_by_docker() -> None:
     """Docker's client cannot see them, so it cannot drop them."""
     stack = load(STACK % USE, files={"key": "x"}).spec
-    stack.secrets[0].ClearField("data")  # as in a stored version
+    stack.secrets[0].ClearField("data")  # as in a stored release
     assert load(export_stack(stack), files={"key": "x"}).spec.services == stack.services
     assert load_isolated(export_stack(stack), stack).spec.kept_secrets == ["shop_key"]
     document = service_spec_document(stack.services[0])

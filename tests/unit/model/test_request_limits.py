@@ -36,7 +36,7 @@ def test_every_field_of_every_request_has_a_limit() -> None:
 
 def test_a_field_without_a_limit_is_noticed() -> None:
     """Responses have no limits, so their fields stand in for new ones."""
-    for name in ("warnings", "version", "stack_id", "changes"):
+    for name in ("warnings", "release", "stack_id", "changes"):
         with pytest.raises(LookupError, match=name):
             rule_of(control.ApplyStackResponse.DESCRIPTOR.fields_by_name[name])
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 import orch
-from orch_cli.commands.stack.releases import version_number
+from orch_cli.commands.stack.releases import release_number
 from orch_cli.connection import connect
 from orch_cli.errors import (
     EXIT_ERROR,
@@ -72,11 +72,11 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
 def _configure_rollback(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
     parser.add_argument(
-        "--to", type=version_number, default=0, metavar="VERSION", help="default: the last version that ran"
+        "--to", type=release_number, default=0, metavar="RELEASE", help="default: the last release that ran"
     )
     parser.add_argument("--keep-secrets", action="store_true", help="keep the present content of the secrets")
     parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
-    parser.add_argument("--force", action="store_true", help="also restore a version that never ran")
+    parser.add_argument("--force", action="store_true", help="also restore a release that never ran")
     parser.add_argument("--grant", action="store_true", help="restore root-equivalent privileges without asking")
     add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
@@ -141,9 +141,9 @@ async def _after_failure(
     cluster: orch.Client, deployment: orch.Deployment, arguments: argparse.Namespace, status: int
 ) -> int:
     """Follows the rollback of an atomic deploy, or else says what runs now. Returns the exit status."""
-    if not deployment.last_good_version:
+    if not deployment.last_good_release:
         if arguments.atomic:
-            note(f"Stack {deployment.name} is not rolled back: it has no earlier version that ran")
+            note(f"Stack {deployment.name} is not rolled back: it has no earlier release that ran")
         return status
     rollback = await cluster.stacks.atomic_rollback(deployment) if deployment.is_atomic else None
     if rollback:
@@ -152,14 +152,14 @@ async def _after_failure(
         return EXIT_ERROR if failed else EXIT_ROLLED_BACK
     for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
         note(line)
-    difference = await cluster.stacks.diff(deployment.name, deployment.last_good_version)
+    difference = await cluster.stacks.diff(deployment.name, deployment.last_good_release)
     if difference.changes:
         note(rollback_advice(deployment))
     return EXIT_ERROR if deployment.is_atomic else status
 
 
 async def run_rollback(arguments: argparse.Namespace) -> int:
-    """Deploys a version from the stack's history and waits for it to converge."""
+    """Deploys a release from the stack's history and waits for it to converge."""
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
         confirm = None if arguments.grant else partial(_confirm, arguments.stack, waiter)
@@ -180,7 +180,7 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
 async def _roll_back(
     cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace
 ) -> int:
-    print(f"Rolling stack {deployment.name} back to version {deployment.restored_version}", flush=True)
+    print(f"Rolling stack {deployment.name} back to release {deployment.restored_release}", flush=True)
     return await _follow(cluster, deployment, waiter, arguments, prune=True)
 
 
@@ -205,7 +205,7 @@ async def _follow(
     if progress.outcome is not orch.Outcome.CONVERGED:
         _explain(progress, deployment, waiter.timeout_s)
     elif any(service.is_stopped for service in progress.services):
-        note(f"Stopped services stay stopped. `orch stack start {name}` runs them with this version.")
+        note(f"Stopped services stay stopped. `orch stack start {name}` runs them with this release.")
     elif prune and not progress.awaiting_promotion:  # pruned services stay until the release has succeeded
         left = await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)
         if left:

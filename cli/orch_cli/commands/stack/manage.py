@@ -34,7 +34,7 @@ STACKS: Final = Listing[Stack](
     quiet="Name",
     extra=(
         Column("ID", "ID", lambda stack: stack.id),
-        Column("Version", "VERSION", lambda stack: str(stack.current.number)),
+        Column("Release", "RELEASE", lambda stack: str(stack.current.number)),
         Column("Updated", "UPDATED", lambda stack: format_ago(stack.current.deployed_at_unix_ms)),
         Column("Author", "AUTHOR", lambda stack: stack.current.author),
         Column("State", "STATE", _state),

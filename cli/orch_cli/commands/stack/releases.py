@@ -15,10 +15,10 @@ from orch_cli.output.releases import HISTORY as HISTORY_COLUMNS
 from orch_cli.output.releases import history_rows
 
 
-def version_number(text: str) -> int:
-    """Parses the number of a stack's version."""
+def release_number(text: str) -> int:
+    """Parses the number of a stack's release."""
     if not (text.isascii() and text.isdigit() and 0 < int(text) < 2**32):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a version number; orch stack history lists them")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a release number; orch stack history lists them")
     return int(text)
 
 
@@ -29,17 +29,17 @@ def _configure_history(parser: argparse.ArgumentParser) -> None:
 
 async def _run_history(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        versions = await cluster.stacks.history(arguments.stack)
-    rows = history_rows(versions, in_full=arguments.no_trunc or arguments.format != "table")
+        releases = await cluster.stacks.history(arguments.stack)
+    rows = history_rows(releases, in_full=arguments.no_trunc or arguments.format != "table")
     print_listing(HISTORY_COLUMNS, rows, arguments)
     return EXIT_OK
 
 
 def _configure_diff(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
-    for name, text in (("old", "the version that a rollback would restore"), ("new", "what runs now")):
+    for name, text in (("old", "the release that a rollback would restore"), ("new", "what runs now")):
         parser.add_argument(
-            name, metavar=name.upper(), type=version_number, nargs="?", default=0, help=f"a version (default: {text})"
+            name, metavar=name.upper(), type=release_number, nargs="?", default=0, help=f"a release (default: {text})"
         )
     add_json_option(parser)
 
@@ -50,7 +50,7 @@ async def _run_diff(arguments: argparse.Namespace) -> int:
     if arguments.format == "json":
         print_json(response)
         return EXIT_OK
-    span = f"from version {response.from_version} to " + (f"version {arguments.new}" if arguments.new else "what runs")
+    span = f"from release {response.from_release} to " + (f"release {arguments.new}" if arguments.new else "what runs")
     lines = format_changes(response.changes)
     print(f"Changes {span}:" if lines else f"No changes {span}", *lines, sep="\n")
     return EXIT_OK

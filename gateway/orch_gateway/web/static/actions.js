@@ -57,9 +57,9 @@ const current = signal(null);
 export const openAction = (request) => (current.value = request);
 
 /** A button that opens an action's dialog. It is absent without the role, and off while the web UI is stale. */
-export function ActionButton({ action, name, version, label, primary }) {
+export function ActionButton({ action, name, release, label, primary }) {
   if (!ACTIONS[action] || !hasRole(ACTIONS[action].role ?? "deploy")) return null;
-  const open = () => openAction({ action, name, version });
+  const open = () => openAction({ action, name, release });
   return html`<button class=${primary ? "main" : null} disabled=${!isLive.value} onclick=${open}>${label}</button>`;
 }
 
@@ -181,7 +181,7 @@ function Question({ onClose, onDone, ...request }) {
   const isReady = plan && !error && isLive.value && isConfirmed && !isSent;
   function submit(event) {
     event.preventDefault();
-    if (isReady) act({ ...args, version: plan.version, seen: plan.seen, terms: plan.terms, accepted: plan.risks });
+    if (isReady) act({ ...args, release: plan.release, seen: plan.seen, terms: plan.terms, accepted: plan.risks });
   }
   function lookAgain() {
     reset();
@@ -192,8 +192,8 @@ function Question({ onClose, onDone, ...request }) {
     if (plan) return html`<${Preview} action=${action} name=${name} plan=${plan} />`;
     return replicas !== "" && html`<${Loading} what="the preview" />`;
   }
-  const version = plan?.version ?? request.version;
-  const title = `${ACTIONS[action].ask} ${name}${version ? ` to version ${version}` : ""}?`;
+  const release = plan?.release ?? request.release;
+  const title = `${ACTIONS[action].ask} ${name}${release ? ` to release ${release}` : ""}?`;
   return html`<${Dialog} title=${title} class="action" address=${outcome.address}
     onClose=${onClose}><form onsubmit=${submit}>
     <fieldset disabled=${isSent}>

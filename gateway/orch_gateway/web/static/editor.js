@@ -1,4 +1,4 @@
-// A stack's file, to read or to edit and deploy, and what a version of it changed.
+// A stack's file, to read or to edit and deploy, and what a release of it changed.
 import { openAction } from "./actions.js";
 import { link } from "./format.js";
 import { Empty, Failure, Loading } from "./parts.js";
@@ -69,8 +69,8 @@ function Editor({ name, file }) {
 /** The file of a stack, or of a new one if `name` is empty. Readers cannot edit it. */
 export function StackFile({ name }) {
   const counts = servicesOf(name).map((service) => [service.desired, service.update]).join();
-  const version = named(stacks, name)?.versions[0]?.number;
-  const { data, error } = useCall("stack-file", name ? { name } : null, [version, counts]);
+  const release = named(stacks, name)?.releases[0]?.number;
+  const { data, error } = useCall("stack-file", name ? { name } : null, [release, counts]);
   const file = name ? data : { text: EXAMPLE, source: EXAMPLE, opened: "" };
   if (!file) return error ? html`<${Failure} error=${error} />` : html`<${Loading} what="the file" />`;
   const isExported = file.text !== file.source;
@@ -87,18 +87,18 @@ export function StackFile({ name }) {
   </div>`;
 }
 
-/** What a version of a stack changed, compared with the one before it. */
-export function StackChanges({ name, version }) {
-  const { data, error } = useCall("stack-changes", { name, version }, [named(stacks, name)?.versions[0]?.at]);
+/** What a release of a stack changed, compared with the one before it. */
+export function StackChanges({ name, release }) {
+  const { data, error } = useCall("stack-changes", { name, release }, [named(stacks, name)?.releases[0]?.at]);
   function content() {
     if (error) return html`<${Failure} error=${error} />`;
     if (!data) return html`<${Loading} />`;
     if (data.changes.length) return html`<${Changes} changes=${data.changes} />`;
     if (data.from) return html`<${Empty}>No setting changed.<//>`;
-    return html`<${Empty}>${version > 1 ? "No earlier version is kept." : "It is the first."}<//>`;
+    return html`<${Empty}>${release > 1 ? "No earlier release is kept." : "It is the first."}<//>`;
   }
   return html`<section>
-    <h2>What version ${version} changed</h2>
+    <h2>What release ${release} changed</h2>
     ${content()}
   </section>`;
 }

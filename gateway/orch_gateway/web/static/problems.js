@@ -13,13 +13,13 @@ function pageOf({ kind, name }) {
 
 const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 
-/** The button that returns a stack to the last earlier version that ran, if there is one. */
+/** The button that returns a stack to the last earlier release that ran, if there is one. */
 export function RollBackStack({ stack }) {
-  const version = stack.versions.slice(1).find((each) => each.hasRun)?.number;
-  // After a rollback, that may be the version which the user has just given up. The history has them all.
-  if (!version || stack.isRolledBack) return null;
-  const label = `Roll back to version ${version}`;
-  return html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version} label=${label} />`;
+  const release = stack.releases.slice(1).find((each) => each.hasRun)?.number;
+  // After a rollback, that may be the release which the user has just given up. The history has them all.
+  if (!release || stack.isRolledBack) return null;
+  const label = `Roll back to release ${release}`;
+  return html`<${ActionButton} action="rollback-stack" name=${stack.name} release=${release} label=${label} />`;
 }
 
 /** Orders problems so that each is followed by its consequences. */

@@ -2,19 +2,19 @@
 import { useCall } from "./socket.js";
 import { named, stacks } from "./state.js";
 
-/** How far apart the times of a stack's version and of the events that it caused can be. */
+/** How far apart the times of a stack's release and of the events that it caused can be. */
 const SAME_WRITE_MS = 2000;
 
-export const versionMark = ({ at, number, restored }) =>
-  restored ? { at, text: `rollback to ${restored}`, isRollback: true } : { at, text: `version ${number}` };
+export const releaseMark = ({ at, number, restored }) =>
+  restored ? { at, text: `rollback to ${restored}`, isRollback: true } : { at, text: `release ${number}` };
 
-/** The changes of one service. Its stack's versions will not do: they lack automatic rollbacks and promotions. */
+/** The changes of one service. Its stack's releases will not do: they lack automatic rollbacks and promotions. */
 export function useReleases(service) {
-  const releases = useCall("releases", { id: service.id }).data?.releases ?? [];
-  const versions = named(stacks, service.stack)?.versions ?? [];
-  return releases.toReversed().map(({ at, text, version }) => {
-    const cause = versions.find((each) => each.number === version && Math.abs(each.at - at) < SAME_WRITE_MS);
+  const changes = useCall("releases", { id: service.id }).data?.releases ?? [];
+  const releases = named(stacks, service.stack)?.releases ?? [];
+  return changes.toReversed().map(({ at, text, release }) => {
+    const cause = releases.find((each) => each.number === release && Math.abs(each.at - at) < SAME_WRITE_MS);
     const isDeploy = cause && (cause.restored || text === "release");
-    return isDeploy ? versionMark(cause) : { at, text, isRollback: text === "rollback" };
+    return isDeploy ? releaseMark(cause) : { at, text, isRollback: text === "rollback" };
   });
 }

@@ -1,11 +1,11 @@
-// The list of stacks, and one stack: how its last deploy is going, its file and its versions.
+// The list of stacks, and one stack: how its last deploy is going, its file and its releases.
 import { ActionButton, ActionButtons } from "./actions.js";
 import { RecentEvents } from "./events.js";
 import { link } from "./format.js";
 import { onDemand } from "./on-demand.js";
 import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
 import { ProblemCards, RollBackStack } from "./problems.js";
-import { versionMark } from "./releases.js";
+import { releaseMark } from "./releases.js";
 import { Routes } from "./routes.js";
 import { replicaCount, serviceNote } from "./service.js";
 import {
@@ -18,7 +18,7 @@ const StackFile = onDemand(() => import("./editor.js"), "StackFile");
 const StackChanges = onDemand(() => import("./editor.js"), "StackChanges");
 
 const SHOWN_MARKS = 30;
-const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
+const STACK_COLUMNS = [["release", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
 
 const BAD_STATUSES = ["failed", "paused", "rolled back"];
 
@@ -44,7 +44,7 @@ export function Stacks() {
 }
 
 function StackRow({ stack, hasTeams }) {
-  const [current] = stack.versions;
+  const [current] = stack.releases;
   const all = servicesOf(stack.name);
   const sum = (key) => all.reduce((total, service) => total + (service.completed === null ? service[key] : 0), 0);
   const found = stackProblems(stack.name).filter((problem) => problem.kind !== "cluster"); // they would fill every row
@@ -72,7 +72,7 @@ export function NewStack() {
 export function Stack({ name, tab = "" }) {
   const stack = named(stacks, name);
   if (!stack) return html`<${Missing} kind="stack" name=${name} />`;
-  const [current] = stack.versions;
+  const [current] = stack.releases;
   const tabs = { "": ["Services", Overview], file: ["File", StackFile], history: ["History", History] };
   const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
   const linkTo = (key) => (key ? link("stacks", name, key) : link("stacks", name));
@@ -94,7 +94,7 @@ export function Stack({ name, tab = "" }) {
     <//>
     <p class="lead">
       ${stack.team && `Owned by team ${stack.team}. `}
-      Version ${current.number}, deployed${author} <${Age} at=${current.at} /> ago:${" "}
+      Release ${current.number}, deployed${author} <${Age} at=${current.at} /> ago:${" "}
       ${stack.removing ? "being removed" : statusOf(current)}. ${current.message && html`<q>${current.message}</q>`}
     </p>
     <${ProblemCards} problems=${stackProblems(stack.name)} />
@@ -106,10 +106,10 @@ function Overview({ stack }) {
   return html`<${ServiceTable} services=${servicesOf(stack.name)} />
     <${Routes} services=${servicesOf(stack.name)} id=${stack.id} />
     <div class="pair">
-      <${StackChanges} name=${stack.name} version=${stack.versions[0].number} />
+      <${StackChanges} name=${stack.name} release=${stack.releases[0].number} />
       <${RecentEvents} stack=${stack.name} />
     </div>
-    <${UsageChart} kind="stack" id=${stack.id} marks=${stack.versions.map(versionMark)} />`;
+    <${UsageChart} kind="stack" id=${stack.id} marks=${stack.releases.map(releaseMark)} />`;
 }
 
 function ServiceTable({ services }) {
@@ -140,19 +140,19 @@ function ServiceRow({ service }) {
 
 function History({ stack }) {
   const rollBack = ({ number }) => html`<${ActionButton} action="rollback-stack" name=${stack.name}
-    version=${number} label="Roll back to ${number}" />`;
+    release=${number} label="Roll back to ${number}" />`;
   const image = ({ name, isNew }) => html`<div>${isNew ? html`<strong>${name}</strong>` : name}</div>`;
-  const row = (version, index) => html`<tr key=${version.number}>
-    <th scope="row">${version.number}</th>
-    <td><${Age} at=${version.at} /> ago</td>
-    <td>${version.author}</td>
-    <td class=${BAD_STATUSES.includes(version.status) ? "bad" : null}>${statusOf(version)}</td>
+  const row = (release, index) => html`<tr key=${release.number}>
+    <th scope="row">${release.number}</th>
+    <td><${Age} at=${release.at} /> ago</td>
+    <td>${release.author}</td>
+    <td class=${BAD_STATUSES.includes(release.status) ? "bad" : null}>${statusOf(release)}</td>
     <td class="tag images">
-      ${version.images.map(image)}${version.moreImages > 0 && html`<div>and ${version.moreImages} more</div>`}
+      ${release.images.map(image)}${release.moreImages > 0 && html`<div>and ${release.moreImages} more</div>`}
     </td>
-    <td class="note">${version.message}</td>
-    <td class="end">${index === 0 ? html`<span class="dim">current</span>` : rollBack(version)}</td>
+    <td class="note">${release.message}</td>
+    <td class="end">${index === 0 ? html`<span class="dim">current</span>` : rollBack(release)}</td>
   </tr>`;
-  const columns = ["version", "deployed", "by", "status", "images", "message", ["action", "sr"]];
-  return html`<${Table} label="Versions" class="versions" columns=${columns}>${stack.versions.map(row)}<//>`;
+  const columns = ["release", "deployed", "by", "status", "images", "message", ["action", "sr"]];
+  return html`<${Table} label="Releases" class="releases" columns=${columns}>${stack.releases.map(row)}<//>`;
 }

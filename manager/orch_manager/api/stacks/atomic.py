@@ -9,7 +9,7 @@ from orch_manager.api.stacks.service import StackApi
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
 from orch_manager.releases.atomic import failure_of, is_open, is_overdue, removes_service
-from orch_manager.releases.stack_versions import UNSUCCESSFUL
+from orch_manager.releases.stack_releases import UNSUCCESSFUL
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
@@ -76,11 +76,11 @@ class AtomicRollbacks:
                 await asyncio.sleep(_RETRY_S)
 
     async def _step(self, stack: Stack, *, is_informed: bool) -> None:
-        version = stack.current
+        release = stack.current
         now_ms = self._clock.unix_ms()
-        if version.atomic.HasField("failure"):
+        if release.atomic.HasField("failure"):
             await self._roll_back(stack, is_informed=is_informed)
-        elif version.phase in UNSUCCESSFUL or (is_informed and is_overdue(version, now_ms)):
+        elif release.phase in UNSUCCESSFUL or (is_informed and is_overdue(release, now_ms)):
             failure = failure_of(self._store, stack)
             failure.at_unix_ms = now_ms
             await self._note(stack, AtomicRelease(failure=failure))
@@ -91,18 +91,18 @@ class AtomicRollbacks:
 
     async def _roll_back(self, stack: Stack, *, is_informed: bool) -> None:
         """Acts as the stack's owner, so a refusal names nothing that a member of its team may not see."""
-        version = stack.current
+        release = stack.current
         name = name_of(stack)
         role = UserRole.DEPLOY if stack.team else UserRole.ADMIN
-        owner = Caller(CallerKind.USER, version.author, user_role=role, team=stack.team)
+        owner = Caller(CallerKind.USER, release.author, user_role=role, team=stack.team)
         calling_as(owner, _METHOD)
-        request = ApplyStackRequest(author=version.author, if_version=version.number)
+        request = ApplyStackRequest(author=release.author, if_release=release.number)
         request.spec.name = name
-        request.rollback.to_version = version.atomic.fallback_version
+        request.rollback.to_release = release.atomic.fallback_release
         action = AuditAction(f"roll back stack {name} after its atomic deploy failed", f"stack {name}")
         # A service that had to stop first keeps its name until its tasks have exited.
         is_stopping = any(service.pending_delete for service in self._store.find(Service, stack_id=stack.id))
-        is_recent = self._clock.unix_ms() < version.atomic.failure.at_unix_ms + defaults.REDEPLOY_WAIT_MS
+        is_recent = self._clock.unix_ms() < release.atomic.failure.at_unix_ms + defaults.REDEPLOY_WAIT_MS
         try:
             await self._stacks.apply(request)
         except (Unavailable, OutcomeUnknown):
@@ -133,7 +133,7 @@ class AtomicRollbacks:
 
 
 def _with_open_release(reader: StoreReader, stack_id: str, number: int) -> Stack | None:
-    """Returns a stack if it is still at this version, and its atomic release is open."""
+    """Returns a stack if it is still at this release, and the leader may still have to roll it back."""
     stack = reader.get(Stack, stack_id)
     if stack is None or stack.current.number != number:
         return None

@@ -18,7 +18,7 @@ from orch_manager.admission.volume_policies import check_policies
 from orch_manager.api.stacks import pruning
 from orch_manager.api.stacks.changes import field_changes, route_changes
 from orch_manager.api.stacks.dry_run import service_context
-from orch_manager.api.stacks.history import push_version
+from orch_manager.api.stacks.history import push_release
 from orch_manager.api.stacks.images import Pin, apply_pins, pins_of
 from orch_manager.api.stacks.kept_secrets import older_secret_warnings
 from orch_manager.api.stacks.parts import Deployment, StackParts
@@ -39,7 +39,7 @@ from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.service_phases import retry_if_unwell
-from orch_manager.releases.stack_versions import last_that_ran
+from orch_manager.releases.stack_releases import last_that_ran
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
@@ -50,7 +50,7 @@ from orch_model.limits import stack_size_problems
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import is_paused_by_failure, is_same_release, version_has_run
+from orch_model.services.releases import has_same_services, is_paused_by_failure, release_has_run
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
@@ -64,14 +64,14 @@ from orch_proto.objects_pb2 import (
     Secret,
     Service,
     Stack,
-    StackVersion,
+    StackRelease,
     Task,
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
-#: The size limit of the source text stored with a stack version.
+#: The size limit of the source text stored with a stack release.
 _SOURCE_CHARACTERS: Final = 64 * 1024
 _STORED_WARNINGS: Final = 20
 _AFTER_ROLLBACK: Final = {
@@ -88,8 +88,8 @@ class DeploymentPlanner:
         request: the desired stack, already validated.
         pins: the pinned images, by reference.
         ids: generates object IDs.
-        now_ms: the Unix time recorded in versions and update statuses.
-        restored: for a rollback, the version whose spec the request has. Its images and contents are used again.
+        now_ms: the Unix time recorded in releases and update statuses.
+        restored: for a rollback, the release whose spec the request has. Its images and contents are used again.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class DeploymentPlanner:
         *,
         ids: IdSource,
         now_ms: int,
-        restored: StackVersion | None = None,
+        restored: StackRelease | None = None,
     ) -> None:
         self._reader = reader
         self._request = request
@@ -128,7 +128,7 @@ class DeploymentPlanner:
 
         Raises:
             FailedPrecondition: the stack is being removed, or a resource that it needs is missing or in use.
-            OutOfDate: the stack is no longer at the version in the request.
+            OutOfDate: the stack is no longer at the release in the request.
             AlreadyExists: a name belongs to an object outside the stack.
             NotFound: an external object does not exist.
         """
@@ -150,7 +150,7 @@ class DeploymentPlanner:
         self._handle_undeclared()
         check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
         self._write_stack()
-        # Added after the stack is written, because they must not create a version of it.
+        # Added after the stack is written, because they must not create a release of it.
         self._result.updates += self._same_spec_updates
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
@@ -173,7 +173,7 @@ class DeploymentPlanner:
         if self._restored is not None:
             for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
                 if isinstance(item, Service):
-                    note_restored_release(item, has_run=version_has_run(self._restored))
+                    note_restored_release(item, has_run=release_has_run(self._restored))
         if self._replaced:
             self._adopt_counts()
         written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
@@ -185,10 +185,10 @@ class DeploymentPlanner:
         self._result.guards, warnings = admit_guards(self._reader, written, declarers, self._what, is_deploy=True)
         self._result.warnings += warnings
 
-    def _warn_of_kept_guards(self, restored: StackVersion) -> None:
-        for version in (self._stack or Stack()).history:
-            if version.number == restored.number:
-                self._result.warnings += kept_guard_warnings(version.spec.services, restored.spec.services)
+    def _warn_of_kept_guards(self, restored: StackRelease) -> None:
+        for release in (self._stack or Stack()).history:
+            if release.number == restored.number:
+                self._result.warnings += kept_guard_warnings(release.spec.services, restored.spec.services)
 
     def _check_atomic_can_run(self) -> None:
         """Refuses an atomic deploy that could only time out."""
@@ -227,56 +227,56 @@ class DeploymentPlanner:
                         why += f", but {users[item.id]} still uses its {label_of(kind)} {name_of(item)}"
                         raise FailedPrecondition(self._what, why, "remove that user, or let it use another one")
             raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
-        version = stack.current.number if stack is not None else 0
+        release = stack.current.number if stack is not None else 0
         if self._request.if_absent and stack is not None:
-            raise OutOfDate(self._what, "it exists already", "review the current version and try again")
-        if self._request.if_version and version != self._request.if_version:
-            reason = f"it is at version {version}, not {self._request.if_version}"
-            raise OutOfDate(self._what, reason, "review the current version and try again")
+            raise OutOfDate(self._what, "it exists already", "review the current release and try again")
+        if self._request.if_release and release != self._request.if_release:
+            reason = f"it is at release {release}, not {self._request.if_release}"
+            raise OutOfDate(self._what, reason, "review the current release and try again")
         return stack
 
-    def _is_new_attempt(self, current: StackVersion) -> bool:
-        """Returns whether a request needs a version of its own, even if it changes nothing."""
+    def _is_new_attempt(self, current: StackRelease) -> bool:
+        """Returns whether a request needs a release of its own, even if it changes nothing."""
         if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
-            return True  # that version has been given up
-        return bool(self._request.atomic_timeout_ms) and not version_has_run(current) and not self._is_retry
+            return True  # that release has been given up
+        return bool(self._request.atomic_timeout_ms) and not release_has_run(current) and not self._is_retry
 
     def _write_stack(self) -> None:
         number = self._stack.current.number if self._stack else 0
         if self._stack and not self._result.changed and not self._is_new_attempt(self._stack.current):
-            self._result.last_good_version = (last_that_ran(self._stack) or StackVersion()).number
-            self._result.version = number
+            self._result.last_good_release = (last_that_ran(self._stack) or StackRelease()).number
+            self._result.release = number
             return
         after = PendingState(self._reader)
         for item in (*self._result.updates, *self._result.creates):
             after.set(type(item), item.id, item)
-        version = snapshot(after, self._result.stack_id, self._spec.name)
-        if any(stack_size_problems(version.spec)):
+        release = snapshot(after, self._result.stack_id, self._spec.name)
+        if any(stack_size_problems(release.spec)):
             reason = f"with what is no longer in the file, it exceeds {defaults.STACK_BYTES // defaults.MIB} MiB"
             raise InvalidArgument(self._what, reason, "remove them with --prune, or split the stack")
-        version.number = number + 1
-        version.author = self._request.author
-        version.deployed_at_unix_ms = self._now_ms
-        version.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
+        release.number = number + 1
+        release.author = self._request.author
+        release.deployed_at_unix_ms = self._now_ms
+        release.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
         if self._restored is not None:
-            version.restored_version = self._restored.number
-            version.request_id = self._request.request_id
-            version.message = f"rollback to version {self._restored.number}"
-        self._result.version = number + 1
+            release.restored_release = self._restored.number
+            release.request_id = self._request.request_id
+            release.message = f"rollback to release {self._restored.number}"
+        self._result.release = number + 1
         if self._stack is None:
-            stack = Stack(id=self._result.stack_id, current=version, team=self._team)
+            stack = Stack(id=self._result.stack_id, current=release, team=self._team)
             stack.annotations.name = self._spec.name
             self._result.creates.append(stack)
             return
-        self._result.last_good_version = (last_that_ran(self._stack, version) or StackVersion()).number
+        self._result.last_good_release = (last_that_ran(self._stack, release) or StackRelease()).number
         stack = copy_of(self._stack)
-        if self._request.atomic_timeout_ms and self._result.last_good_version:
-            version.request_id = self._request.request_id
-            version.atomic.fallback_version = self._result.last_good_version
-            version.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
+        if self._request.atomic_timeout_ms and self._result.last_good_release:
+            release.request_id = self._request.request_id
+            release.atomic.fallback_release = self._result.last_good_release
+            release.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
         if self._restored is not None and stack.current.atomic.HasField("failure"):
             stack.current.atomic.warnings.extend(self._result.warnings[:_STORED_WARNINGS])
-        push_version(self._reader, stack, version)
+        push_release(self._reader, stack, release)
         self._result.updates.append(stack)
 
     # ---- services ------------------------------------------------------------------------------------
@@ -289,7 +289,7 @@ class DeploymentPlanner:
         if self._restored is not None:
             if current is not None and self._keeps_count(spec, current):
                 spec.mode.CopyFrom(current.spec.mode)
-                earlier = f"version {self._restored.number} had {_count(desired)}"
+                earlier = f"release {self._restored.number} had {_count(desired)}"
                 self._result.warnings.append(f"service {name} stays scaled to {_count(spec)}; {earlier}")
         else:
             apply_pins(self._pins_for(current), spec.task)
@@ -320,7 +320,7 @@ class DeploymentPlanner:
     @cached_property
     def _changes_release(self) -> bool:
         """Whether a rollback is about more than replica counts and labels."""
-        return bool(self._stack and self._restored and not is_same_release(self._stack.current, self._restored))
+        return bool(self._stack and self._restored and not has_same_services(self._stack.current, self._restored))
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
         if current is None:
@@ -397,7 +397,7 @@ class DeploymentPlanner:
 
     @property
     def _is_retry(self) -> bool:
-        """Whether an earlier attempt of this rollback or atomic deploy has made the current version."""
+        """Whether an earlier attempt of this rollback or atomic deploy has made the current release."""
         request_id = self._request.request_id
         return bool(request_id and self._stack and self._stack.current.request_id == request_id)
 
@@ -501,7 +501,7 @@ class DeploymentPlanner:
             if name_of(service) in desired or not is_declared(service):
                 continue
             if self._restored and is_standalone(service):
-                continue  # no version lists containers, so every rollback would prune them
+                continue  # no release lists containers, so every rollback would prune them
             undeclared.append(service)
         return undeclared
 

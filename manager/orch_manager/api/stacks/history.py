@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from orch_manager.releases.completed_work import runs_once
-from orch_manager.releases.stack_versions import last_that_ran, rollback_target
+from orch_manager.releases.stack_releases import last_that_ran, rollback_target
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
@@ -21,7 +21,7 @@ from orch_proto.objects_pb2 import (
     Secret,
     Service,
     Stack,
-    StackVersion,
+    StackRelease,
 )
 
 _WHEN_REPLACED = {
@@ -31,43 +31,43 @@ _WHEN_REPLACED = {
 }
 
 
-def push_version(reader: StoreReader, stack: Stack, version: StackVersion) -> None:
-    """Makes a version the stack's current one, and drops the oldest versions that exceed the limits."""
+def push_release(reader: StoreReader, stack: Stack, release: StackRelease) -> None:
+    """Makes a release the stack's current one, and drops the oldest releases that exceed the limits."""
     if stack.current.number:
-        if version.restored_version and stack.current.phase in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_CANARY):
+        if release.restored_release and stack.current.phase in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_CANARY):
             stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
         stack.current.phase = _WHEN_REPLACED.get(stack.current.phase, stack.current.phase)
         services = {name_of(service): service for service in reader.find(Service, stack_id=stack.id)}
         for spec in stack.current.spec.services:
             if runs_once(spec, services.get(spec.annotations.name)):
                 stack.current.completed_services.append(spec.annotations.name)
-        retained = [StackVersion.FromString(item.SerializeToString()) for item in _kept(reader, stack, version)]
+        retained = [StackRelease.FromString(item.SerializeToString()) for item in _kept(reader, stack, release)]
         del stack.history[:]
         stack.history.extend(retained)
-    stack.current.CopyFrom(version)
+    stack.current.CopyFrom(release)
 
 
-def _kept(reader: StoreReader, stack: Stack, new: StackVersion) -> list[StackVersion]:
-    """Returns the versions to keep. Neither failed deploys nor scaling push out those that a rollback returns to.
+def _kept(reader: StoreReader, stack: Stack, new: StackRelease) -> list[StackRelease]:
+    """Returns the releases to keep. Neither failed deploys nor scaling push out those that a rollback returns to.
 
-    The size of a version includes the secrets and configs that are kept only for it.
+    The size of a release includes the secrets and configs that are kept only for it.
     """
     earlier = [stack.current, *stack.history]
     good = last_that_ran(stack, new)
     before = rollback_target(good, [each for each in earlier if each.number < good.number]) if good else None
-    kept: dict[int, StackVersion] = {}
+    kept: dict[int, StackRelease] = {}
     counted = {*new.secret_ids.values(), *new.config_ids.values()}
     size_bytes = 0
     by_priority = {each.number: each for each in (good, before, *earlier) if each}
-    for version in by_priority.values():
-        ids = {*version.secret_ids.values(), *version.config_ids.values()} - counted
+    for release in by_priority.values():
+        ids = {*release.secret_ids.values(), *release.config_ids.values()} - counted
         contents = (reader.get(Secret, each) or reader.get(Config, each) for each in ids)
         counted |= ids
-        size_bytes += version.ByteSize() + sum(len(item.spec.data) for item in contents if item)
+        size_bytes += release.ByteSize() + sum(len(item.spec.data) for item in contents if item)
         is_full = len(kept) == defaults.STACK_HISTORY - 1 or size_bytes > defaults.STACK_HISTORY_BYTES
         if kept and is_full:
             break
-        kept[version.number] = version
+        kept[release.number] = release
     return [kept[number] for number in sorted(kept, reverse=True)]
 
 
@@ -79,7 +79,7 @@ class DeployStep(IntEnum):
     SECRETS = 2
     CONFIGS = 3
     SERVICES = 4
-    #: No deploy has this step, so the next one gets a version of its own.
+    #: No deploy has this step, so the next one gets a release of its own.
     ROLLBACK = 5
 
 
@@ -100,8 +100,8 @@ class RequestSeries:
     last_unix_ms: int = 0
     #: By the ID of the object that each has written.
     requests: dict[str, RequestOrigin] = field(default_factory=dict)
-    #: The stack version that the series created, or 0 if it has not changed anything yet.
-    version: int = 0
+    #: The stack release that the series created, or 0 if it has not changed anything yet.
+    release: int = 0
 
     def is_continued_by(self, request: RequestOrigin, step: DeployStep, object_id: str) -> bool:
         """Returns whether a request keeps to the order of the steps, and is the first to write its object."""
@@ -122,7 +122,7 @@ class SeriesTracker:
         self, stack_id: str, request: RequestOrigin, step: DeployStep, object_id: str, now_ms: int
     ) -> RequestSeries:
         """Adds a request to its series unless it is already there, and returns the series."""
-        oldest_ms = now_ms - defaults.STACK_VERSION_GAP_MS
+        oldest_ms = now_ms - defaults.STACK_RELEASE_GAP_MS
         self._open = {key: series for key, series in self._open.items() if series.last_unix_ms >= oldest_ms}
         step = DeployStep.ROLLBACK if request.is_rollback else step
         series = self._open.get((stack_id, request.author))

@@ -213,8 +213,8 @@ async def check_restorable(
         try:
             await resolve_images(calls, {digest: "never"}, what=what, existing={})
         except FailedPrecondition as error:
-            why = f"no ready node has the image {wanted[digest]} of that version ({digest[:19]})"
-            raise FailedPrecondition(what, why, "load it again, or build and deploy that version anew") from error
+            why = f"no ready node has the image {wanted[digest]} of that release ({digest[:19]})"
+            raise FailedPrecondition(what, why, "load it again, or build and deploy that release anew") from error
 
 
 async def in_batches(

@@ -9,17 +9,17 @@ from orch_manager.releases.kept_guards import keep_guards
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.secret_variables import secret_references
-from orch_proto.objects_pb2 import Secret, Service, Stack, StackVersion
+from orch_proto.objects_pb2 import Secret, Service, Stack, StackRelease
 from orch_proto.types_pb2 import Guard, SecretReference, SecretVariable
 
 _Use = SecretReference | SecretVariable
 
 
-def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, keep_secrets: bool) -> StackVersion:
-    """Returns a copy of a version with the present certificates and guards, and with `keep_secrets`, all secrets."""
-    version = StackVersion()
-    version.CopyFrom(stored)
-    kept = set(version.secret_ids) if keep_secrets else set()
+def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, keep_secrets: bool) -> StackRelease:
+    """Returns a copy of a release with the present certificates and guards, and with `keep_secrets`, all secrets."""
+    release = StackRelease()
+    release.CopyFrom(stored)
+    kept = set(release.secret_ids) if keep_secrets else set()
     certified = {
         route.host: route
         # A successor's certificate comes last, and wins.
@@ -27,50 +27,50 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete
     }
-    specs = version.spec.services
+    specs = release.spec.services
     if keep_secrets:
         for named in route_secrets(route for spec in specs for route in spec.endpoint.routes):
             named.refer_to(named.name, _named(reader, named.name).id)
     stack = reader.get(Stack, stack_id) or Stack()
     for route in keep_guards(reader, stack, specs):
-        _declare_secret(stack, version, route.guard)
+        _declare_secret(stack, release, route.guard)
         kept.add(route.guard.passwords)
     for route in (route for spec in specs for route in spec.endpoint.routes):
         if route.certificate_id and (present := certified.get(route.host)):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
             kept.add(route.certificate)
     if keep_secrets:
-        for use, now in _uses(reader, stack_id, version):
+        for use, now in _uses(reader, stack_id, release):
             use.secret_name, use.secret_id = now.secret_name, now.secret_id
             kept.add(use.secret_name)
     for name in kept:
         secret = _named(reader, name)
         if secret.stack_id != stack_id:
             continue
-        if name in version.secret_ids:
-            version.secret_ids[name] = secret.id
+        if name in release.secret_ids:
+            release.secret_ids[name] = secret.id
         else:
-            amend(reader, version, secret, is_removed=False)
-    list_externals(version.spec)
-    return version
+            amend(reader, release, secret, is_removed=False)
+    list_externals(release.spec)
+    return release
 
 
-def _declare_secret(stack: Stack, version: StackVersion, guard: Guard) -> None:
-    """Adds a guard's secret to a version as the stack declared it. The stored one may have been pruned since."""
+def _declare_secret(stack: Stack, release: StackRelease, guard: Guard) -> None:
+    """Adds a guard's secret to a release as the stack declared it. The stored one may have been pruned since."""
     name = guard.passwords
     for source in (stack.current, *stack.history):
         if source.secret_ids.get(name) == guard.passwords_id:
-            if name not in version.secret_ids:
-                version.spec.secrets.extend(each for each in source.spec.secrets if each.annotations.name == name)
-                version.spec.secrets.sort(key=lambda each: each.annotations.name)
-            version.secret_ids[name] = guard.passwords_id
+            if name not in release.secret_ids:
+                release.spec.secrets.extend(each for each in source.spec.secrets if each.annotations.name == name)
+                release.spec.secrets.sort(key=lambda each: each.annotations.name)
+            release.secret_ids[name] = guard.passwords_id
             return
 
 
-def older_secret_warnings(reader: StoreReader, stack_id: str, version: StackVersion) -> list[str]:
-    """Returns a warning for each secret of a version that would take the place of a newer one."""
-    swaps = [(name, secret_id, _named(reader, name).id) for name, secret_id in version.secret_ids.items()]
-    swaps += [(use.secret_name, use.secret_id, now.secret_id) for use, now in _uses(reader, stack_id, version)]
+def older_secret_warnings(reader: StoreReader, stack_id: str, release: StackRelease) -> list[str]:
+    """Returns a warning for each secret of a release that would take the place of a newer one."""
+    swaps = [(name, secret_id, _named(reader, name).id) for name, secret_id in release.secret_ids.items()]
+    swaps += [(use.secret_name, use.secret_id, now.secret_id) for use, now in _uses(reader, stack_id, release)]
     names = set()
     for name, restored_id, present_id in swaps:
         restored = reader.get(Secret, restored_id)
@@ -81,8 +81,8 @@ def older_secret_warnings(reader: StoreReader, stack_id: str, version: StackVers
     return [f"the older content of secret {name} returns ({advice})" for name in sorted(names)]
 
 
-def _uses(reader: StoreReader, stack_id: str, version: StackVersion) -> Iterator[tuple[_Use, _Use]]:
-    """Yields each use of a secret in a version, and what its service has in that place now.
+def _uses(reader: StoreReader, stack_id: str, release: StackRelease) -> Iterator[tuple[_Use, _Use]]:
+    """Yields each use of a secret in a release, and what its service has in that place now.
 
     A secret may have been rotated under a new name. If the place is empty, the secret with the old name counts.
     """
@@ -92,7 +92,7 @@ def _uses(reader: StoreReader, stack_id: str, version: StackVersion) -> Iterator
         for use in secret_references(service.spec.task.container)
         if not service.pending_delete
     }
-    for spec in version.spec.services:
+    for spec in release.spec.services:
         for use in secret_references(spec.task.container):
             by_name = SecretReference(secret_name=use.secret_name, secret_id=_named(reader, use.secret_name).id)
             yield use, present.get((spec.annotations.name, _place(use)), by_name)

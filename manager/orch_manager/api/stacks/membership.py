@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.api.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_version
+from orch_manager.api.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_release
 from orch_manager.api.stacks.snapshots import amend, declaration, is_declared, snapshot
 from orch_manager.clock import Clock, IdSource
 from orch_manager.releases.dependencies import is_stranded
@@ -130,16 +130,16 @@ class StackMembership:
             return
         stack = copy_of(stack)
         # If an earlier write of the series was not committed, a whole deploy may have taken its number.
-        if series.version != stack.current.number or not stack.current.is_piecemeal:
-            series.version = stack.current.number + 1
-            version = snapshot(transaction, stack.id, stack.annotations.name)
-            version.number = series.version
-            version.author = request.author
-            version.message = _ROLLBACK_MESSAGE if request.is_rollback else _MESSAGE
-            version.is_service_rollback = request.is_rollback
-            version.is_piecemeal = True
-            version.keeps_retiring = stack.current.keeps_retiring
-            push_version(transaction, stack, version)
+        if series.release != stack.current.number or not stack.current.is_piecemeal:
+            series.release = stack.current.number + 1
+            release = snapshot(transaction, stack.id, stack.annotations.name)
+            release.number = series.release
+            release.author = request.author
+            release.message = _ROLLBACK_MESSAGE if request.is_rollback else _MESSAGE
+            release.is_service_rollback = request.is_rollback
+            release.is_piecemeal = True
+            release.keeps_retiring = stack.current.keeps_retiring
+            push_release(transaction, stack, release)
         # A release that a user has partly undone must not remove the services that it was meant to replace.
         is_undone = new is None or (isinstance(new, Service) and new.update_status.state in ROLLBACK_STATES)
         if is_undone and isinstance(old, Service) and is_in_release(old):

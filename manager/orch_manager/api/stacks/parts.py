@@ -33,7 +33,7 @@ from orch_proto.objects_pb2 import (
     Network,
     Secret,
     Stack,
-    StackVersion,
+    StackRelease,
     Volume,
 )
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, StackSpec, VolumeSpec
@@ -45,7 +45,7 @@ class Deployment:
     """The objects that a deploy writes, in order, and the changes that it reports."""
 
     stack_id: str
-    version: int
+    release: int
     #: Who owns the stack and all its objects.
     team: str = ADMINISTRATORS
     creates: list[StoreObject] = field(default_factory=list)
@@ -53,8 +53,8 @@ class Deployment:
     changes: list[ObjectChange] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
-    #: The last version that ran before this deploy, or 0.
-    last_good_version: int = 0
+    #: The last release that ran before this deploy, or 0.
+    last_good_release: int = 0
     #: For `Transaction.declared_guards`.
     guards: Guards = field(default_factory=dict)
 
@@ -80,7 +80,7 @@ class StackParts:
         result: Deployment,
         *,
         ids: IdSource,
-        restored: StackVersion | None,
+        restored: StackRelease | None,
         what: str,
     ) -> None:
         self._reader = reader
@@ -216,7 +216,7 @@ class StackParts:
         """Gives a kept secret or config its name back. It keeps its ID, so tasks that still use it keep running."""
         kept: Any = self._reader.get(kind, object_id)
         if kept is None or kept.stack_id != self._result.stack_id:
-            reason = f"the {SCHEMA[kind].label} {spec.annotations.name} of that version has been removed"
+            reason = f"the {SCHEMA[kind].label} {spec.annotations.name} of that release has been removed"
             raise FailedPrecondition(self._what, reason, "deploy the earlier stack file instead")
         if kept.spec.annotations == spec.annotations:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, kept)
@@ -298,7 +298,7 @@ class StackParts:
             return known[name], name
         used: Any = self._reader.get(kind, object_id)
         if used is not None and not pruning.is_marked(used):
-            return object_id, name  # the service had an earlier content than the rest of that version
+            return object_id, name  # the service had an earlier content than the rest of that release
         label = SCHEMA[kind].label
         self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
         return known[name], name

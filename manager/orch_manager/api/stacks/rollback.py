@@ -1,4 +1,4 @@
-"""Chooses the versions of a stack that a rollback restores or a diff compares, and computes the diff."""
+"""Chooses the releases of a stack that a rollback restores or a diff compares, and computes the diff."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 from orch_manager.api.stacks.changes import field_changes, route_changes
 from orch_manager.api.stacks.kept_secrets import as_restored
 from orch_manager.api.stacks.snapshots import content_ids, snapshot
-from orch_manager.releases.stack_versions import (
-    choose_version,
+from orch_manager.releases.stack_releases import (
+    choose_release,
     default_target,
     is_rolled_back,
-    numbered_version,
+    numbered_release,
     undone_rollback,
 )
 from orch_manager.store.schema import SCHEMA
@@ -21,21 +21,21 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services import effects
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import ApplyStackRequest, DiffStackRequest, DiffStackResponse, ObjectChange
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion, Volume
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackRelease, Volume
 from orch_rpc.errors import NotFound
 
 
-def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: str) -> StackVersion:
-    """Returns the version that a rollback asks for, with the secrets and certificates that it keeps.
+def release_to_restore(reader: StoreReader, request: ApplyStackRequest, what: str) -> StackRelease:
+    """Returns the release that a rollback asks for, with the secrets and certificates that it keeps.
 
     Raises:
-        NotFound: the stack or the version does not exist.
-        FailedPrecondition: the version never ran, or there is none to return to.
+        NotFound: the stack or the release does not exist.
+        FailedPrecondition: the release never ran, or there is none to return to.
     """
     stack = _stack(reader, request.spec.name, what)
     if request.request_id and request.request_id == stack.current.request_id:
-        return stack.current  # a retry of the rollback that made this version
-    return choose_version(
+        return stack.current  # a retry of the rollback that made this release
+    return choose_release(
         reader,
         stack,
         request.rollback,
@@ -45,19 +45,19 @@ def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: st
 
 
 def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
-    """Returns what differs between two versions of a stack, or between one and what runs.
+    """Returns what differs between two releases of a stack, or between one and what runs.
 
     Raises:
-        NotFound: the stack or a version does not exist.
+        NotFound: the stack or a release does not exist.
     """
-    what = f"cannot compare the versions of stack {request.name}"
+    what = f"cannot compare the releases of stack {request.name}"
     stack = _stack(reader, request.name, what)
-    if request.to_version:
-        new = numbered_version(stack, request.to_version, what)
+    if request.to_release:
+        new = numbered_release(stack, request.to_release, what)
     else:
         new = snapshot(reader, stack.id, request.name)
-    if request.from_version:
-        old = numbered_version(stack, request.from_version, what)
+    if request.from_release:
+        old = numbered_release(stack, request.from_release, what)
     elif is_rolled_back(stack):
         old = stack.current
     else:
@@ -66,10 +66,10 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
             old = stack.current
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]
-    return DiffStackResponse(from_version=old.number, to_version=new.number, changes=changes)
+    return DiffStackResponse(from_release=old.number, to_release=new.number, changes=changes)
 
 
-def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[ObjectChange]:
+def _changes(kind: Any, old: StackRelease, new: StackRelease) -> Iterator[ObjectChange]:
     schema = SCHEMA[kind]
     before = {entry.annotations.name: entry for entry in getattr(old.spec, f"{schema.label}s")}
     after = {entry.annotations.name: entry for entry in getattr(new.spec, f"{schema.label}s")}

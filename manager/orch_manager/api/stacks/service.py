@@ -21,7 +21,7 @@ from orch_manager.api.stacks.images import Pin, ResolvedImages, check_restorable
 from orch_manager.api.stacks.masking import masked
 from orch_manager.api.stacks.parts import Deployment
 from orch_manager.api.stacks.platform_lookup import PlatformLookup
-from orch_manager.api.stacks.rollback import version_to_restore
+from orch_manager.api.stacks.rollback import release_to_restore
 from orch_manager.api.stacks.route_ports import read_exposed_ports
 from orch_manager.api.stacks.volume_warnings import external_without_data, volume_warnings
 from orch_manager.api.stacks.write_plans import plan_write
@@ -51,7 +51,7 @@ from orch_proto.control_pb2 import (
     RemoveStackRequest,
     RemoveStackResponse,
 )
-from orch_proto.objects_pb2 import Service, Stack, StackVersion
+from orch_proto.objects_pb2 import Service, Stack, StackRelease
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
@@ -124,14 +124,14 @@ class StackApi:
             )
         if deployment.changed:
             audit_grants(deployment.grants)
-            _log.info("stack.deployed", stack=request.spec.name, version=deployment.version, author=request.author)
+            _log.info("stack.deployed", stack=request.spec.name, release=deployment.release, author=request.author)
         return ApplyStackResponse(
             stack_id=deployment.stack_id,
-            version=deployment.version,
+            release=deployment.release,
             changes=deployment.changes,
             warnings=[*facts.warnings, *deployment.warnings],
-            last_good_version=deployment.last_good_version,
-            restored_version=restored.number if restored else 0,
+            last_good_release=deployment.last_good_release,
+            restored_release=restored.number if restored else 0,
             grants=deployment.grants,
         )
 
@@ -153,7 +153,7 @@ class StackApi:
         return await in_thread(self._store, lambda: self._plan(request, facts, restored, read_only=read_only))
 
     def _plan(
-        self, request: ApplyStackRequest, facts: ResolvedImages, restored: StackVersion | None, *, read_only: bool
+        self, request: ApplyStackRequest, facts: ResolvedImages, restored: StackRelease | None, *, read_only: bool
     ) -> PlanStackResponse:
         state, request = masked(self._store, request) if read_only else (self._store, request)
         deployment = self._compute(state, request, facts, restored)
@@ -162,7 +162,7 @@ class StackApi:
             placements=self._dry_run(state, deployment),
             warnings=[*facts.warnings, *deployment.warnings],
             grants=deployment.grants,
-            restored_version=restored.number if restored else 0,
+            restored_release=restored.number if restored else 0,
         )
 
     async def hold(self, request: HoldStackRequest) -> HoldStackResponse:
@@ -231,26 +231,26 @@ class StackApi:
 
     async def _with_restored_spec(
         self, request: ApplyStackRequest, what: str
-    ) -> tuple[ApplyStackRequest, StackVersion | None]:
-        """Turns a rollback into the deploy of a stored version, and authorises it as if the caller had sent that."""
+    ) -> tuple[ApplyStackRequest, StackRelease | None]:
+        """Turns a rollback into the deploy of a stored release, and authorises it as if the caller had sent that."""
         if not request.HasField("rollback"):
             return request, None
 
-        def complete() -> tuple[ApplyStackRequest, StackVersion]:
-            version = version_to_restore(self._store, request, what)
+        def complete() -> tuple[ApplyStackRequest, StackRelease]:
+            release = release_to_restore(self._store, request, what)
             completed = ApplyStackRequest(
-                spec=version.spec,
-                source=version.source,
+                spec=release.spec,
+                source=release.source,
                 prune=True,
                 rollback=request.rollback,
                 author=request.author,
-                if_version=request.if_version,
+                if_release=request.if_release,
                 request_id=request.request_id,
                 logins=request.logins,
                 confirm_grants=request.confirm_grants,
             )
             check_again(self._store, completed)
-            return completed, version
+            return completed, release
 
         with translate_errors(what):
             await self._store.read_barrier()
@@ -260,7 +260,7 @@ class StackApi:
         self,
         request: ApplyStackRequest,
         what: str,
-        restored: StackVersion | None,
+        restored: StackRelease | None,
         *,
         unbuilt: Sequence[str] = (),
         read_only: bool = False,
@@ -356,7 +356,7 @@ class StackApi:
         reader: StoreReader,
         request: ApplyStackRequest,
         facts: ResolvedImages,
-        restored: StackVersion | None = None,
+        restored: StackRelease | None = None,
     ) -> Deployment:
         now_ms = self._clock.unix_ms()
         deployment = DeploymentPlanner(

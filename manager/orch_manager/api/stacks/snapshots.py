@@ -1,4 +1,4 @@
-"""Describes a stack as it is stored now, in the form of a version of its history."""
+"""Describes a stack as it is stored now, in the form of a release of its history."""
 
 from __future__ import annotations
 
@@ -13,59 +13,59 @@ from orch_model.labels import is_obsolete
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import sidecar_target
 from orch_model.services.secret_variables import secret_references
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackVersion, Volume
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackRelease, Volume
 from orch_proto.specs_pb2 import StackSpec
 
 Part = Service | Network | Secret | Config | Volume
 _KINDS: Final[tuple[Any, ...]] = (Service, Network, Secret, Config, Volume)
 
 
-def snapshot(reader: StoreReader, stack_id: str, name: str) -> StackVersion:
-    """Returns a version with the stack's objects, and nothing about who deployed them or when."""
-    version = StackVersion(spec=StackSpec(name=name))
+def snapshot(reader: StoreReader, stack_id: str, name: str) -> StackRelease:
+    """Returns a release with the stack's objects, and nothing about who deployed them or when."""
+    release = StackRelease(spec=StackSpec(name=name))
     for kind in _KINDS:
         for item in sorted(filter(is_declared, reader.find(kind, stack_id=stack_id)), key=name_of):
-            _add(reader, version, item)
-    list_externals(version.spec)
-    return version
+            _add(reader, release, item)
+    list_externals(release.spec)
+    return release
 
 
-def amend(reader: StoreReader, version: StackVersion, item: Part, *, is_removed: bool) -> None:
+def amend(reader: StoreReader, release: StackRelease, item: Part, *, is_removed: bool) -> None:
     """Brings one object of a snapshot up to date."""
-    entries = _entries(version, item)
+    entries = _entries(release, item)
     for index in reversed(range(len(entries))):
         if entries[index].annotations.name == name_of(item):
             del entries[index]
     if isinstance(item, Secret | Config):
-        content_ids(version, type(item)).pop(name_of(item), None)
+        content_ids(release, type(item)).pop(name_of(item), None)
     if not is_removed:
-        _add(reader, version, item)
+        _add(reader, release, item)
         entries.sort(key=lambda entry: entry.annotations.name)
-    list_externals(version.spec)
+    list_externals(release.spec)
 
 
-def content_ids(version: StackVersion, kind: Any) -> Any:
-    """Returns the IDs of a version's secrets or configs, by name."""
-    return version.secret_ids if kind is Secret else version.config_ids
+def content_ids(release: StackRelease, kind: Any) -> Any:
+    """Returns the IDs of a release's secrets or configs, by name."""
+    return release.secret_ids if kind is Secret else release.config_ids
 
 
 def is_declared(item: Part) -> bool:
     """Returns whether an object corresponds to a stack file entry. Objects being removed do not."""
     if isinstance(item, Service) and item.spec.task.standalone.like_service_id:
-        return False  # a one-off command is not a new version of its stack
+        return False  # a one-off command is not a new release of its stack
     if isinstance(item, Service | Network):
         return not item.pending_delete
     return isinstance(item, Volume) or not is_obsolete(item)
 
 
 def declaration(reader: StoreReader, item: Part) -> Any:
-    """Returns an object's spec as stored in a stack version, with data omitted and networks referenced by name."""
+    """Returns an object's spec as stored in a stack release, with data omitted and networks referenced by name."""
     if isinstance(item, Network | Volume):
         return item.spec
     if not isinstance(item, Service):
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
     spec = copy_spec(item.spec)
-    spec.task.force_update = 0  # a restart is not a new version
+    spec.task.force_update = 0  # a restart is not a new release
     spec.task.pod_version = 0
     main = pod_services(reader, item)[0].spec if sidecar_target(spec.task) else spec
     if main.HasField("autoscale") and spec.mode.replicated.replicas:
@@ -76,18 +76,18 @@ def declaration(reader: StoreReader, item: Part) -> Any:
     return spec
 
 
-def _entries(version: StackVersion, item: Part) -> Any:
-    return getattr(version.spec, f"{label_of(type(item))}s")
+def _entries(release: StackRelease, item: Part) -> Any:
+    return getattr(release.spec, f"{label_of(type(item))}s")
 
 
-def _add(reader: StoreReader, version: StackVersion, item: Part) -> None:
+def _add(reader: StoreReader, release: StackRelease, item: Part) -> None:
     if isinstance(item, Service) and is_standalone(item):
         return  # a container with the stack's label is not deployed, and not rolled back
     if isinstance(item, Service) and item.is_retiring:
         return
-    _entries(version, item).append(declaration(reader, item))
+    _entries(release, item).append(declaration(reader, item))
     if isinstance(item, Secret | Config):
-        content_ids(version, type(item))[name_of(item)] = item.id
+        content_ids(release, type(item))[name_of(item)] = item.id
 
 
 def list_externals(spec: StackSpec) -> None:

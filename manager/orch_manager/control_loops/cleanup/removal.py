@@ -7,7 +7,7 @@ from functools import cache, partial
 from itertools import filterfalse
 
 from orch_manager.control_loops.data_safety.copies import is_lost_with_node
-from orch_manager.releases.stack_versions import needed_ids
+from orch_manager.releases.stack_releases import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
@@ -61,7 +61,7 @@ class RemovalLoop:
             self._services[old.service_id] = None
         elif isinstance(new, Service) and new.pending_delete:
             self._services[object_id] = None
-        elif isinstance(new, Stack):  # a version may have left the history
+        elif isinstance(new, Stack):  # a release may have left the history
             self._dirty |= new.pending_delete or (isinstance(old, Stack) and new.current.number != old.current.number)
         elif isinstance(new, Network):
             self._dirty |= new.pending_delete or new.spec.ingress

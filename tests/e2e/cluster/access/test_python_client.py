@@ -73,7 +73,7 @@ async def main():
         try:
             await cluster.stacks.wait_converged(deployment)
         except orch.NotConvergedError:
-            print([version.restored_version for version in await cluster.stacks.history("shop")])
+            print([release.restored_release for release in await cluster.stacks.history("shop")])
         print(len((await cluster.stacks.diff("shop", 1)).changes))
         await cluster.stacks.remove("shop")
 
@@ -82,6 +82,6 @@ asyncio.run(main())
 
 
 def test_an_atomic_wait_rolls_the_stack_back(clean: Playground, tmp_path: Path) -> None:
-    """The error is raised once the first version runs again."""
+    """The error is raised once the first release runs again."""
     result = run(ATOMIC, clean, tmp_path)
     assert (result.stdout, result.stderr) == ("[1, 0, 0]\n0\n", "")

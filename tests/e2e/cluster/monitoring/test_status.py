@@ -67,7 +67,7 @@ def test_a_crash(healthy_cluster: Playground) -> None:
     assert "exit code 3" in result.stdout
     assert "| no config \\u001b]0;title\\u0007" in result.stdout
     assert "no config" in follow(healthy_cluster, found)
-    assert "shop version 1 deployed by" in healthy_cluster.orch("explain", "web").stdout
+    assert "shop release 1 deployed by" in healthy_cluster.orch("explain", "web").stdout
     healthy_cluster.orch("stack", "rm", "shop")
     for reference in ("shop_web", found["task_id"][:12]):
         gone = healthy_cluster.orch("explain", reference).stdout

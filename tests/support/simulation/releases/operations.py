@@ -25,8 +25,8 @@ class Result:
     #: "done" and "canary" are exit status 0 after a wait. With "accepted", nobody has waited.
     status: Literal["accepted", "refused", "done", "canary", "failed", "timed out"] = "accepted"
     text: str = ""
-    #: The version of the stack that the command has stored, and the one that it has restored.
-    version: int = 0
+    #: The release of the stack that the command has stored, and the one that it has restored.
+    stack_release: int = 0
     restored: int = 0
     #: The key of the problem whose advice was followed, and the operation that it has advised.
     problem: str = ""
@@ -58,10 +58,10 @@ class Operation(Data):
         return await self.follow(world, replace(file, is_mixed=False), deployment)
 
     async def follow(self, world: World, file: File, deployment: orch.Deployment) -> Result:
-        world.file = world.versions[deployment.version] = file
+        world.file = world.files[deployment.release] = file
         result = await self.wait(world.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
         text = "\n".join([*deployment.warnings, *change_lines(deployment.changes), result.text])
-        return Result(result.status, text, deployment.version, deployment.restored_version)
+        return Result(result.status, text, deployment.release, deployment.restored_release)
 
 
 def _result(progress: orch.Progress) -> Result:
@@ -86,7 +86,7 @@ class Deploy(Operation):
     unattended: bool = False
 
     async def run(self, world: World) -> Result:
-        release = 1 + max((each.release for each in world.versions.values()), default=0)
+        release = 1 + max((each.release for each in world.files.values()), default=0)
         file = replace(world.file, release=release, program=self.program, migration=self.migration, is_mixed=False)
         if self.rename:
             file = replace(file, name=f"web{release}")
@@ -97,38 +97,38 @@ class Deploy(Operation):
     async def _atomically(self, world: World, file: File) -> Result:
         deployment = await world.api.stacks.deploy(load(world.shape, file), prune=True, atomic_timeout_s=TIMEOUT_S)
         world.declared = file
-        world.file = world.versions[deployment.version] = file
+        world.file = world.files[deployment.release] = file
         if self.unattended:
             await ChangeLeader().run(world)
             await asyncio.sleep(TIMEOUT_S + 20)
-            status = (await world.history())[deployment.version]
+            status = (await world.history())[deployment.release]
             has_failed = status not in ("succeeded", "canary")
-            restored = deployment.last_good_version if has_failed else 0
+            restored = deployment.last_good_release if has_failed else 0
             text = "\n".join(change_lines(deployment.changes))
             return await self._note_rollback(world, deployment, Result(text=text, restored=restored))
         try:
             result = _result(await world.api.stacks.wait_converged(deployment, timeout_s=TIMEOUT_S))
         except orch.NotConvergedError as error:
-            result = replace(_result(error.progress), restored=deployment.last_good_version)
+            result = replace(_result(error.progress), restored=deployment.last_good_release)
         return await self._note_rollback(world, deployment, result)
 
     async def _note_rollback(self, world: World, deployment: orch.Deployment, result: Result) -> Result:
         if result.restored:
-            assert max(await world.history()) > deployment.version, "the leader has not rolled back"
-            world.file = world.versions[max(await world.history())] = world.versions[result.restored]
-        return replace(result, version=deployment.version)
+            assert max(await world.history()) > deployment.release, "the leader has not rolled back"
+            world.file = world.files[max(await world.history())] = world.files[result.restored]
+        return replace(result, stack_release=deployment.release)
 
 
 class DeployWorker(Operation):
     """Deploys the same file, except for a service that has nothing to do with the site."""
 
     async def run(self, world: World) -> Result:
-        return await self.deploy(world, replace(world.file, worker=len(world.versions)))
+        return await self.deploy(world, replace(world.file, worker=len(world.files)))
 
 
 class RotateSecret(Operation):
     async def run(self, world: World) -> Result:
-        return await self.deploy(world, replace(world.file, password=len(world.versions) + 1))
+        return await self.deploy(world, replace(world.file, password=len(world.files) + 1))
 
 
 class ToggleProxyProtocol(Operation):
@@ -144,7 +144,7 @@ class RollBackStack(Operation):
 
     async def run(self, world: World) -> Result:
         deployment = await world.api.stacks.rollback("shop", to=self.to)
-        return await self.follow(world, world.versions[deployment.restored_version], deployment)
+        return await self.follow(world, world.files[deployment.restored_release], deployment)
 
 
 @dataclass(frozen=True)

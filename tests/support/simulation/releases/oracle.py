@@ -75,7 +75,7 @@ class Story:
                 scaled |= counts
             elif step.result.restored:
                 counts = set(scaled)
-            elif step.result.version:
+            elif step.result.stack_release:
                 counts = set(scaled) if self.shape.autoscale else {self.shape.replicas}
         return counts.union(range(self.shape.replicas, 5)) if self.shape.autoscale else counts
 
@@ -144,7 +144,7 @@ def _has_given_way(story: Story) -> bool:
 
 
 def _has_nowhere_to_run(story: Story) -> bool:
-    """Returns whether the site has stopped for a version without a node, and has no stable revision to protect."""
+    """Returns whether the site has stopped for a release without a node, and has no stable revision to protect."""
     stops_first = story.shape.replicas == "global" or story.shape.order == "stop-first"
     if stops_first and story.shape.failure_action == "continue" and story.last.file.program == "unplaceable":
         return True  # the file asks the update to go on after each deadline
@@ -153,11 +153,11 @@ def _has_nowhere_to_run(story: Story) -> bool:
 
 
 def _has_nothing_to_start(story: Story) -> bool:
-    """Returns whether the user has stopped a site that has no version to go back to, and has started a faulty one."""
+    """Returns whether the user has stopped a site that has no release to go back to, and has started a faulty one."""
     has_failed_start = any(
         step.result.text.endswith("start: failed") and not step.file.is_good for step in story.recent
     )
-    # An earlier version does not start automatically on data that a later one has written.
+    # An earlier release does not start automatically on data that a later one has written.
     has_newer_run = any(each.role == "site" and each.release < story.last.file.release for each in story.started)
     was_interrupted = story.did(ops.Pause) or (has_newer_run and any(step.operation.hurry for step in story.recent))
     has_newer_data = story.shape.volume and story.shape.order == "stop-first" and was_interrupted
@@ -208,7 +208,7 @@ def success_means_done(story: Story) -> Iterator[str]:
     has_extra_canary = story.shape.canary and 1 in story.counts and len(releases) == len(set(releases)) == 2
     if step.did(ops.Scale) and not (story.bad_programs or has_extra_canary) and len(releases) not in story.counts:
         yield "the number of tasks is wrong"
-    if not step.result.version and not step.did(ops.Promote):
+    if not step.result.stack_release and not step.did(ops.Promote):
         return
     if file.program not in ("good", "answers 500"):
         yield "a program that cannot run has succeeded"
@@ -220,7 +220,7 @@ def success_means_done(story: Story) -> Iterator[str]:
         yield "an entrance does not lead to the tasks"
     if now.proxy_protocol != file.proxy_protocol or {each.release for each in now.of("worker")} != {file.worker} - {0}:
         yield "a change is missing"
-    if step.result.version and story.shape.migration and story.world.facts.schema < file.release:
+    if step.result.stack_release and story.shape.migration and story.world.facts.schema < file.release:
         yield "the migration has not run"
 
 
@@ -243,11 +243,11 @@ def goes_as_far_as_asked(story: Story) -> Iterator[str]:
 def statuses_agree(story: Story) -> Iterator[str]:
     """Exit status, history and status agree with each other, and with what the programs did."""
     result, now = story.last.result, story.now
-    status = now.history.get(result.version)
+    status = now.history.get(result.stack_release)
     if status and result.status == "done" and status != "succeeded":
         yield f"exit status 0, but the history says {status}"
     # A command that changes nothing reports how the stack is now, and cannot undo an earlier success.
-    had_succeeded = story.last.before.history.get(result.version) == "succeeded"
+    had_succeeded = story.last.before.history.get(result.stack_release) == "succeeded"
     lacks_replicas = len(now.good_sites) < min(story.counts)
     has_failed = result.status in ("failed", "timed out") and len(story.recent) == 1
     if status == "succeeded" and has_failed and not (had_succeeded and lacks_replicas):
@@ -256,11 +256,11 @@ def statuses_agree(story: Story) -> Iterator[str]:
     is_critical = any(each.severity.name == "CRITICAL" and each.name == story.world.site for each in now.problems)
     if status and result.status == "done" and story.last.file.is_good and is_critical and not is_scaled_to_zero:
         yield "exit status 0, but the status is critical"
-    for number, file in story.world.versions.items():
+    for number, file in story.world.files.items():
         cannot_work = file.migration != "completes" or file.program not in ("good", "answers 500")
         was_tried = not story.did(ops.Scale) and not story.tolerates(file)
         if cannot_work and was_tried and not file.is_mixed and now.history.get(number) == "succeeded":
-            yield "a version that cannot work is recorded as succeeded"
+            yield "a release that cannot work is recorded as succeeded"
 
 
 def all_is_well_is_true(story: Story) -> Iterator[str]:
@@ -275,40 +275,40 @@ def all_is_well_is_true(story: Story) -> Iterator[str]:
 
 
 def rollback_restores(story: Story) -> Iterator[str]:
-    """After a rollback, the last version that succeeded serves. A refused one changes nothing."""
-    step, versions = story.last, story.world.versions
+    """After a rollback, the last release that succeeded serves. A refused one changes nothing."""
+    step, releases = story.last, story.world.files
     is_refused = isinstance(step.operation, ops.RollBackStack | ops.RollBackService) and step.result.status == "refused"
     if is_refused and step.before.history.keys() != story.now.history.keys():
-        yield "a refused rollback has made a version"
+        yield "a refused rollback has made a release"
     if story.may_be_down:
         return
     if step.result.restored and step.file.is_good and not story.runs(step.file):
-        yield "the restored version does not run"
+        yield "the restored release does not run"
     migrations = {each.release for each in story.started if each.role == "migration"}
     if step.result.restored and step.file.release in migrations and len(story.recent) == 1:
         yield "the earlier migration ran again"
     is_announced = re.search(r"password.*(earlier|older)|(earlier|older).*password", step.result.text)
     if step.did(ops.RollBackStack) and step.file.password < story.steps[-2].file.password and not is_announced:
         yield "an older secret returned unannounced"
-    # Which version is "the last" is only beyond dispute for the first rollback.
+    # Which release is "the last" is only beyond dispute for the first rollback.
     if any(each.result.restored or each.did(ops.RollBackService, ops.Scale) for each in story.steps[:-1]):
         return
-    succeeded = [versions[number] for number, status in sorted(step.before.history.items()) if status == "succeeded"]
+    succeeded = [releases[number] for number, status in sorted(step.before.history.items()) if status == "succeeded"]
     if step.did(ops.RollBackStack) and step.operation == ops.RollBackStack():
         earlier = [file for file in succeeded if file != story.steps[-2].file]
         if earlier[-1:] != [step.file]:
-            yield "another version was chosen"
+            yield "another release was chosen"
     if step.did(ops.RollBackService) and not story.did(ops.RotateSecret, ops.ToggleProxyProtocol):
         earlier = [file for file in succeeded if file.release != step.file.release]
         if not earlier or not earlier[-1].is_good:
             return
-        # The site may have succeeded in a later version of the stack, which failed for another reason.
+        # The site may have succeeded in a later release of the stack, which failed for another reason.
         allowed = [{release} for release in range(earlier[-1].release, step.file.release)]
         running = {each.task_id: each.release for each in story.now.of("site")}
         # After a manual rollback, the predecessor of a renamed site stays until the next deploy.
         own = {each.release for each in story.now.of("site") if each.service == story.world.site}
         if (own or set(running.values())) not in allowed:
-            yield "the service's last version does not run"
+            yield "the service's last release does not run"
         elif any(each.release != running.get(each.target_id) for each in story.now.of("sidecar")):
             yield "the sidecar has not returned"
 
@@ -323,7 +323,7 @@ def advice_helps(story: Story) -> Iterator[str]:
             "paused by" in each.cause for each in story.last.before.problems
         )
         # A faulty program that was allowed to succeed is what a rollback returns to.
-        tolerated = {file.release for file in story.world.versions.values() if story.tolerates(file)}
+        tolerated = {file.release for file in story.world.files.values() if story.tolerates(file)}
         has_returned_to_fault = story.last.did(ops.RollBackService) and any(
             each.program == "crashes late" and each.release in tolerated - {story.last.file.release}
             for each in story.started

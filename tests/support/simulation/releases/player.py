@@ -68,7 +68,7 @@ class Player:
         world, story = self._world, self.story
         before = await world.look() if story.recent else story.now
         result = await operation.attempt(world)
-        assert world.versions, f"the stack is not valid: {result.text}"
+        assert world.files, f"the stack is not valid: {result.text}"
         step = Step(result.advised or operation, result, world.file, before)
         story.steps.append(step)
         story.recent.append(step)

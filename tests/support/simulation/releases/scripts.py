@@ -296,7 +296,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("answers 500", hurry=True),
         ChangeLeader(),
     ),
-    "rollback-to-the-current-version": (
+    "rollback-to-the-current-release": (
         Shape(replicas=3, one_per_node=True, order="stop-first", long_monitor=False, route=True, pod=True),
         Deploy(),
         LoseNode(node=0),
@@ -311,7 +311,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes"),
         Deploy(rename=True),
     ),
-    "rollback-to-a-version-without-nodes": (
+    "rollback-to-a-release-without-nodes": (
         Shape(replicas="global", order="stop-first", route=True),
         Deploy(program="crashes"),
         Deploy(program="unplaceable", new_port=True),

@@ -30,7 +30,7 @@ class Data:
 
 @dataclass(frozen=True)
 class Shape(Data):
-    """What all versions of a stack share. Its main service is called the site."""
+    """What all releases of a stack share. Its main service is called the site."""
 
     replicas: int | Literal["global"] = 2
     one_per_node: bool = False
@@ -63,7 +63,7 @@ class Shape(Data):
 
 @dataclass(frozen=True)
 class File(Data):
-    """One version of the stack file."""
+    """The contents of the stack file for one deploy."""
 
     release: int = 1
     program: Program = "good"
@@ -76,7 +76,7 @@ class File(Data):
     node: str = ""
     #: The release of a service that has nothing to do with the site, or 0 if there is none.
     worker: int = 0
-    #: The cluster has made this version from the file, by rolling back one service. The oracle cannot tell its content.
+    #: The cluster has made this release from the file, by rolling back one service. The oracle cannot tell its content.
     is_mixed: bool = False
 
     @property

@@ -36,7 +36,7 @@ class View:
     #: The entrances that send some requests to a port on which nothing listens.
     misdirected: frozenset[str] = frozenset()
     proxy_protocol: bool = False
-    #: The statuses that `orch stack history` prints, by version.
+    #: The statuses that `orch stack history` prints, by release.
     history: dict[int, str] = field(default_factory=dict)
     problems: list[ClusterProblem] = field(default_factory=list)
     #: Whom the nodes let use the route. An empty entry stands for everyone.
@@ -63,9 +63,9 @@ class World(Cluster):
         self._patch = patch.object(TransferStreams, "open", self.relays.open)
         self._patch.start()
         self.requests_per_s = 10
-        #: The file that was last deployed or restored, and the file of each version.
+        #: The file that was last deployed or restored, and the file of each release.
         self.file = File(release=0)
-        self.versions: dict[int, File] = {}
+        self.files: dict[int, File] = {}
         #: The file that was last deployed. No rollback changes it.
         self.declared = self.file
         self.drained: set[str] = set()
@@ -126,8 +126,8 @@ class World(Cluster):
     async def history(self) -> dict[int, str]:
         rows = history_rows(await self.api.stacks.history("shop"), in_full=False)
         for row in rows:
-            self.versions.setdefault(int(row["Version"]), replace(self.file, is_mixed=True))
-        return {int(row["Version"]): row["Status"] for row in rows}
+            self.files.setdefault(int(row["Release"]), replace(self.file, is_mixed=True))
+        return {int(row["Release"]): row["Status"] for row in rows}
 
     async def look(self) -> View:
         nodes = [node for node in self.nodes if node.connected]

@@ -283,13 +283,13 @@ def test_every_command_has_help(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 class RollsItselfBack(FakeControl):
-    """Has an earlier version, from which `left` differs."""
+    """Has an earlier release, from which `left` differs."""
 
     left: tuple[control.ObjectChange, ...] = ()
 
     async def ApplyStack(self, request: Any, context: Any) -> Any:  # noqa: N802
         response = await super().ApplyStack(request, context)
-        response.version, response.last_good_version = 2, 1
+        response.release, response.last_good_release = 2, 1
         for service in self.services():
             service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
         return response

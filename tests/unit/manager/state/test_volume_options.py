@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import (
     Revision,
     Service,
     Stack,
-    StackVersion,
+    StackRelease,
     Task,
     Volume,
 )
@@ -77,8 +77,8 @@ def test_passwords_are_never_shown(secret: str) -> None:
     """Objects and plans show the other options, and the stored object keeps its password."""
     options = {"type": "cifs", "device": "//files/share", "o": f"{secret},vers=3"}
     spec, volume = mounting(**options), VolumeSpec(driver_options=options)
-    version = StackVersion(spec=StackSpec(services=[spec], volumes=[volume]))
-    stack = Stack(current=version, history=[version])
+    release = StackRelease(spec=StackSpec(services=[spec], volumes=[volume]))
+    stack = Stack(current=release, history=[release])
     for item in (Service(spec=spec, previous=Revision(spec=spec)), Task(spec=spec.task), Volume(spec=volume), stack):
         assert "s3cret" not in str(redacted(item))
         assert "vers=3" in str(redacted(item))

@@ -47,7 +47,7 @@ def test_a_crash_loop_does_not_push_the_deploy_out_of_the_explanation() -> None:
     """Repeated failures are counted in one step, at the time of the last failure."""
     crashes = [event(NOW + n, types.OBJECT_KIND_TASK, "t1", level=EVENT_LEVEL_FAILURE) for n in range(30)]
     deploy, crash = steps_of_web(replace(in_stack(healthy()), events=crashes))
-    assert "version 2" in deploy.text
+    assert "release 2" in deploy.text
     assert "30 times" in crash.text
     assert crash.time_unix_ms == NOW + 29
 

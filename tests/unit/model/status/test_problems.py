@@ -422,7 +422,7 @@ def test_the_notice_of_a_failover_names_only_a_copy_that_exists() -> None:
     assert "in the diverged copy on node-2." in notice.advice
 
 
-def test_a_failed_deploy_is_offered_a_rollback_only_to_a_version_that_worked() -> None:
+def test_a_failed_deploy_is_offered_a_rollback_only_to_a_release_that_worked() -> None:
     """A paused deploy counts as failed if the paused service has no stable revision of its own to return to."""
     snapshot = in_stack(restarting())
     stack, service = snapshot.stacks["k"], snapshot.services["s"]
@@ -441,7 +441,7 @@ def test_only_the_automatic_rollback_of_an_atomic_deploy_is_reported() -> None:
     """If the automatic rollback was refused, the user has rolled back manually, and needs no notice."""
     snapshot = in_stack(healthy())
     stack = snapshot.stacks["k"]
-    stack.current.number, stack.current.restored_version = 3, 1
+    stack.current.number, stack.current.restored_release = 3, 1
     atomic = stack.history.add(number=2).atomic
     assert not by_key(snapshot)
     atomic.failure.at_unix_ms, atomic.failure.service, atomic.failure.reason = NOW, "web", "it crashed"
