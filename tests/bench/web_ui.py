@@ -2,7 +2,7 @@
 
 It prints the time to the first view, the time from a write to the DOM, the browser's CPU for each change that it draws,
 and the CPU of the gateway and of the leader with 0, 1 and 20 open pages. One page is Chromium's, and the others are
-WebSocket clients that make the calls of the board. With --hold, it only serves the web UI until it is interrupted.
+WebSocket clients that make the calls of the overview. With --hold, it only serves the web UI until it is interrupted.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ window.drawn = (test) => new Promise((resolve) => {
   });
   observer.observe(document, {subtree: true, childList: true, characterData: true});
 });
-window.firstView = drawn(() => document.querySelector(".board .row:not(.heads)"))
+window.firstView = drawn(() => document.querySelector(".overview .row:not(.heads)"))
   .then((at) => at - performance.timeOrigin);
 """
 
@@ -87,7 +87,7 @@ class Bench:
         return f"{self.url}/#code={await self.client.web_ui.issue_code()}"
 
     async def open_page(self, browser: Browser) -> tuple[Page, float]:
-        """Signs in with an empty cache. Returns the page, and the milliseconds until it showed the board."""
+        """Signs in with an empty cache. Returns the page, and the milliseconds until it showed the overview."""
         page = await browser.new_page(viewport={"width": 1440, "height": 900})
         page.on("pageerror", lambda error: print("error in the web UI:", error))
         await page.add_init_script(PROBE)
@@ -95,8 +95,8 @@ class Bench:
         async with asyncio.timeout(60):
             return page, await page.evaluate("firstView")
 
-    async def follow_board(self, http: aiohttp.ClientSession, token: str) -> None:
-        """Acts as a page that shows the board."""
+    async def follow_overview(self, http: aiohttp.ClientSession, token: str) -> None:
+        """Acts as a page that shows the overview."""
         async with http.ws_connect(f"{self.url}/socket", compress=15, max_msg_size=0) as connection:
             await connection.send_json({"token": token})
             await connection.receive()
@@ -148,7 +148,7 @@ class Bench:
         await self.report_load("1 page, steady changes", options.seconds, page)
         token = await page.evaluate("localStorage.getItem('orch-token')")
         async with aiohttp.ClientSession(headers={"Origin": self.url}) as http, TaskGroup() as group:
-            others = [group.create_task(self.follow_board(http, token)) for _ in range(19)]
+            others = [group.create_task(self.follow_overview(http, token)) for _ in range(19)]
             await self.report_load("20 pages, steady changes", options.seconds)
             changing.cancel()
             await self.client.services.scale_many({f"team1_web{index}": REPLICAS for index in range(5)})

@@ -2,12 +2,12 @@
 
     .venv/bin/python tests/scripts/screenshots.py OUTDIR                   build a cluster, take all, remove it
     .venv/bin/python tests/scripts/screenshots.py OUTDIR --hold &          keep the cluster, for at most two hours
-    .venv/bin/python tests/scripts/screenshots.py OUTDIR --only 'board-1440'   retake some from the held cluster
+    .venv/bin/python tests/scripts/screenshots.py OUTDIR --only 'overview-1440'   retake some from the held cluster
     .venv/bin/python tests/scripts/screenshots.py OUTDIR --stop            remove the held cluster
 
 Pictures are named VIEW-WIDTH-THEME.png. A retake serves the web UI from the working tree, so it shows your edits.
 After a change to the API, build a new cluster.
-The charts fill as the cluster ages. The README's picture is `--only ^board-1440 --scale 1.5`.
+The charts fill as the cluster ages. The README's picture is `--only ^overview-1440 --scale 1.5`.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ async def _traffic(call: Call) -> AsyncGenerator[Json | str]:
         yield answer
 
 
-async def _read_board(feed: Feed, _id: str, _span_ms: int, _wait_ms: int) -> Json:
+async def _read_overview(feed: Feed, _id: str, _span_ms: int, _wait_ms: int) -> Json:
     services: dict[str, dict[str, float]] = {}
     for route in await feed.client.routes.traffic():
         rates = services.setdefault(route.service_id, {"requests": 0, "errors": 0})
@@ -66,9 +66,9 @@ async def _read_board(feed: Feed, _id: str, _span_ms: int, _wait_ms: int) -> Jso
     return {"services": services}
 
 
-async def _board(call: Call) -> AsyncGenerator[Json | str]:
+async def _overview(call: Call) -> AsyncGenerator[Json | str]:
     """Follows the rates of all services."""
-    async for answer in poll(call.feed, _read_board):
+    async for answer in poll(call.feed, _read_overview):
         yield answer
 
 
@@ -105,4 +105,4 @@ async def _chart(call: Call) -> AsyncGenerator[Json | str]:
         yield answer
 
 
-ROUTES: Final = (Route("traffic", _traffic), Route("traffic.board", _board), Route("traffic.chart", _chart))
+ROUTES: Final = (Route("traffic", _traffic), Route("traffic.overview", _overview), Route("traffic.chart", _chart))

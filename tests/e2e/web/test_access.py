@@ -108,7 +108,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         "explain": [{"kind": kind, "id": name} for kind, name in objects],
         "releases": [{"id": service.id}],
         "traffic": [{}],
-        "traffic.board": [{}],
+        "traffic.overview": [{}],
         "traffic.chart": [{"id": service.id, "hours": 1}],
         "usage": [{}],
         "usage.tasks": [{"id": service.id}],

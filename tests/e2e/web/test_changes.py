@@ -54,7 +54,7 @@ def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clea
     clean.deploy("shop", STACK % 3, "--detach")
     expect(tab.role("group", "Last output").first).to_contain_text("loading settings\nno key called TOKEN")
     expect(tab.text("exit code 7")).to_be_visible()
-    tab.role("link", "Board").click()
+    tab.role("link", "Overview").click()
     expect(tab.role("region", "Problems")).to_contain_text("no key called TOKEN")
     tab.role("region", "Problems").get_by_role("button", name="Roll back").first.click()
     expect(tab.role("dialog")).to_contain_text(re.compile(r"orch (stack|service) rollback shop"))
@@ -201,7 +201,7 @@ def test_the_keyboard_is_enough(sign_in: SignIn, clean: Playground) -> None:
 
 @pytest.mark.long
 def test_a_standalone_container_has_its_usage(sign_in: SignIn, clean: Playground) -> None:
-    """Its page shows what it uses. Once it has stopped, it leaves the board, but is listed until it is removed."""
+    """Its page shows what it uses. Once it has stopped, it leaves the overview, but is listed until it is removed."""
     clean.orch("run", "-d", "--name", "solo", "--stop-timeout", "0", "test:1", "sleep", "600")
     tab = sign_in(clean)
     tab.role("link", "solo").first.click()
@@ -210,7 +210,7 @@ def test_a_standalone_container_has_its_usage(sign_in: SignIn, clean: Playground
     clean.orch("task", "kill", "solo")
     expect(tab.page.locator(".lead")).to_have_text("Stopped.")
     expect(tab.role("region", "Earlier tasks")).to_contain_text("137")
-    tab.role("link", "Board").click()
+    tab.role("link", "Overview").click()
     expect(tab.role("region", "Services and nodes")).not_to_contain_text("solo")
     tab.role("link", "Stacks").click()
     expect(tab.role("region", "Services").get_by_role("row", name="solo")).to_contain_text("stopped")

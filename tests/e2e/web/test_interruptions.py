@@ -62,7 +62,7 @@ def test_an_edited_file_outlasts_an_outage_other_views_and_a_reload(shop: Playgr
     tap.page.close()
     tab.wait_until_loaded()
     expect(file).to_be_focused()
-    tab.role("link", "Board").click()
+    tab.role("link", "Overview").click()
     tab.go("deploy")
     tab.page.reload()
     expect(file).to_have_value("edited")

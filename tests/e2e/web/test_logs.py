@@ -192,12 +192,14 @@ def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playgrou
 
 
 def test_a_preview_from_its_release_to_its_removal(sign_in: SignIn, nodes: Playground) -> None:
-    """The board has its whole name, an undone release is not offered again, and its logs are found afterwards."""
+    """The overview has its whole name, an undone release is not offered again, and its logs are found afterwards."""
     name = "shop-preview-1234"
     for word in ("good", "bad"):
         nodes.deploy(name, PREVIEW % word)
     tab = sign_in(nodes)
-    assert tab.page.locator(".board .stack", has_text=name).evaluate("(cell) => cell.scrollWidth <= cell.clientWidth")
+    assert tab.page.locator(".overview .stack", has_text=name).evaluate(
+        "(cell) => cell.scrollWidth <= cell.clientWidth"
+    )
     tab.go(f"stacks/{name}")
     expect(tab.role("button", "Roll back to release 1")).to_be_visible()
     nodes.orch("service", "rollback", f"{name}_web")

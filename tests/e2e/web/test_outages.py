@@ -70,7 +70,7 @@ def test_logs_are_followed_across_nodes(tab: Tab, nodes: Playground) -> None:
 
 
 def test_a_node_loses_power_and_returns(tab: Tab, nodes: Playground) -> None:
-    """The board names the node and the service that waits for it. Its tasks no longer count as running."""
+    """The overview names the node and the service that waits for it. Its tasks no longer count as running."""
     expect(tab.role("heading", "All is well")).to_be_visible()
     nodes.power_off(3)
     problems = tab.role("region", "Problems")
@@ -83,7 +83,7 @@ def test_a_node_loses_power_and_returns(tab: Tab, nodes: Playground) -> None:
     problems.get_by_role("link", name="node-3").first.click()
     expect(tab.text("Down since")).to_be_visible()
     expect(tab.role("region", "Tasks").get_by_role("row", name="shop_db.1")).to_contain_text("unreachable")
-    tab.role("link", "Board").click()
+    tab.role("link", "Overview").click()
     nodes.start(3)
     expect(tab.role("heading", "All is well")).to_be_visible()
     tab.role("link", "Events").click()

@@ -108,7 +108,7 @@ def test_buttons_stay_in_place_and_dialogs_stay_with_their_view(cluster: Playgro
 
 
 def test_a_team_stops_and_starts_its_stack(cluster: Playground, sign_in: SignIn) -> None:
-    """The reminder on the board has the button that starts it."""
+    """The reminder in the overview has the button that starts it."""
     tab = sign_in(cluster, "sam")
     tab.go("stacks/shop")
     tab.role("button", "Stop").click()
@@ -173,7 +173,7 @@ def test_a_lost_manager_is_repaired_from_the_web_ui_alone(cluster: Playground, s
     tab = sign_in(cluster)
     cluster.power_off(3)
     expect(tab.role("button", "Restore shop_data").first).to_be_visible(timeout=120_000)
-    look(tab, "board", "shop_uploads has no backup")
+    look(tab, "overview", "shop_uploads has no backup")
     expect(tab.role("button", "Restore shop_uploads")).to_have_count(0)
     tab.go("nodes/node-3")
     look(tab, "node", "Down since", "shop_uploads has no backup")

@@ -1,4 +1,4 @@
-"""The board and a service's chart show real requests through a failing canary and its rollback."""
+"""The overview and a service's chart show real requests through a failing canary and its rollback."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def charted(tab: Tab) -> tuple[int, int, bool]:
     return requests, errors, max(filter(None, chart["slow"]), default=0) > 100
 
 
-def test_a_failing_canary_shows_on_the_board_and_in_the_chart(sign_in: SignIn, clean: Playground) -> None:
+def test_a_failing_canary_shows_in_the_overview_and_in_the_chart(sign_in: SignIn, clean: Playground) -> None:
     """The chart has exactly the clients' requests, and marks only the releases of its own service."""
     clean.deploy("cafe", STACK % ("test:1", 0.02, "200 OK"))
     with visitors() as statuses:

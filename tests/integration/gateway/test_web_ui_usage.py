@@ -68,13 +68,13 @@ def test_pages_share_their_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         async with serving(tmp_path) as pages:
             nodes, snapshot = pages.cluster.nodes, pages.feed.snapshot()
             (service,), (stack,) = snapshot.services, snapshot.stacks
-            boards = await asyncio.gather(*(pages.first("usage") for _ in range(20)))
+            overviews = await asyncio.gather(*(pages.first("usage") for _ in range(20)))
             assert [node.usage_calls for node in nodes] == [1, 1, 1]
-            assert len(boards[-1]["nodes"]) == 3
-            assert len(boards[-1]["services"][service]["cpu"]) == 30
+            assert len(overviews[-1]["nodes"]) == 3
+            assert len(overviews[-1]["services"][service]["cpu"]) == 30
             tasks = (await pages.first("usage.tasks", id=service))["tasks"]
             assert len(tasks) == 12
-            assert boards[0]["services"][service]["memory"] == max(task["memory"] for task in tasks.values())
+            assert overviews[0]["services"][service]["memory"] == max(task["memory"] for task in tasks.values())
 
             node, victim = next((node, task) for node in nodes for task in node.running() if task.slot == 12)
             node.kill(victim)
@@ -101,10 +101,10 @@ def test_a_slow_or_lying_node_affects_only_itself(tmp_path: Path) -> None:
             honest, slow, liar = pages.cluster.nodes
             slow.is_slow = True
             async with asyncio.timeout(60):
-                async for board in pages.answers("usage"):
-                    if board["silent"] == ["node-2"]:
+                async for overview in pages.answers("usage"):
+                    if overview["silent"] == ["node-2"]:
                         break
-            assert board["nodes"].keys() == {honest.identity.name, liar.identity.name}
+            assert overview["nodes"].keys() == {honest.identity.name, liar.identity.name}
             slow.is_slow = False
 
             at, foreign = now_unix_ms() // STEP_MS * STEP_MS, honest.running()[0]

@@ -78,8 +78,8 @@ def _search(text: str) -> Callable[[Tab], None]:
 
 
 VIEWS: Final = (
-    View("board"),
-    View("board-reader", user="rita"),
+    View("overview"),
+    View("overview-reader", user="rita"),
     View("stacks", "stacks"),
     View("stack", "stacks/shop"),
     View("stack-paused", "stacks/billing"),
@@ -118,9 +118,9 @@ VIEWS: Final = (
     View("dialog-terminal", "services/shop_db", _shell),
     View("dialog-plan", "stacks/shop/file", _plan("shop-web:2.15.0", "shop-web:2.14.3")),
     View("error-plan", "stacks/shop/file", _plan("replicas", "replica")),
-    *(View(f"empty-{path or 'board'}", path, user="nina") for path in ("", "stacks", "volumes", "logs", "events")),
+    *(View(f"empty-{path or 'overview'}", path, user="nina") for path in ("", "stacks", "volumes", "logs", "events")),
     View("empty-search", steps=_search("nothing")),
-    View("loading-board", connection="connecting"),
+    View("loading-overview", connection="connecting"),
     *(
         View(f"loading-{name}", path, connection="loading")
         for name, path in (
@@ -134,7 +134,7 @@ VIEWS: Final = (
     View("error-service", "services/shop_gone"),
     View("error-logs", "logs/shop_gone"),
     View("error-view", "nowhere"),
-    View("stale-board", connection="stale"),
+    View("stale-overview", connection="stale"),
     View("signed-out", connection="signed out"),
 )
 

@@ -1,11 +1,11 @@
 // The frame around the views: navigation, shortcuts, and the notice that the web UI is out of date.
 import { ActionDialog } from "./actions.js";
-import { Board } from "./board.js";
 import { Events } from "./events.js";
 import { link, moment, plural, sentence } from "./format.js";
 import { TaskHover } from "./hover.js";
 import { Node, Nodes } from "./nodes.js";
 import { onDemand } from "./on-demand.js";
+import { Overview } from "./overview.js";
 import { Dot, Failure, Heading, Loading } from "./parts.js";
 import { Search } from "./search.js";
 import { Service } from "./service.js";
@@ -20,7 +20,7 @@ import { Component, computed, effect, html, render, signal } from "./vendor/prea
 import { Volumes } from "./volumes.js";
 
 /** The top-level views. The first letter of each is its shortcut. */
-const SECTIONS = { Board: "", Stacks: "stacks", Nodes: "nodes", Volumes: "volumes", Logs: "logs", Events: "events" };
+const SECTIONS = { Overview: "", Stacks: "stacks", Nodes: "nodes", Volumes: "volumes", Logs: "logs", Events: "events" };
 const ICON_COLOURS = { fail: "#cf222e", wait: "#d4921e", fine: "#4f9a75", idle: "#8a929b" };
 const Logs = onDemand(() => import("./logs.js"), "Logs");
 
@@ -81,7 +81,7 @@ function parentLink() {
 effect(() => {
   const [view, name] = route.value;
   const badge = cluster.value && (isLive.value ? problemCount.value : "stale");
-  document.title = `${badge ? `(${badge}) ` : ""}${name || view || "board"} · ${cluster.value?.name || "orch"}`;
+  document.title = `${badge ? `(${badge}) ` : ""}${name || view || "overview"} · ${cluster.value?.name || "orch"}`;
 });
 
 effect(() => {
@@ -93,7 +93,7 @@ effect(() => {
 function View() {
   const [view, name = "", tab] = route.value;
   if (!cluster.value) return html`<h1 class="sr">orch</h1><${Loading} what="the cluster" />`;
-  if (view === "") return html`<${Board} />`;
+  if (view === "") return html`<${Overview} />`;
   if (view === "stacks") return name ? html`<${Stack} key=${name} name=${name} tab=${tab} />` : html`<${Stacks} />`;
   if (view === "deploy") return html`<${NewStack} />`;
   if (view === "services") return html`<${Service} key=${name} name=${name} />`;
@@ -102,7 +102,7 @@ function View() {
   // It rewrites the address itself, so it starts afresh after every navigation, even to the same name.
   if (view === "logs") return html`<${Logs} key=${route.value} target=${name} isStack=${tab === "stack"} />`;
   if (view === "events") return html`<${Events} name=${name} />`;
-  return html`<${Heading} title="There is no such view" /><p><a href="#/">Go to the board</a></p>`;
+  return html`<${Heading} title="There is no such view" /><p><a href="#/">Go to the overview</a></p>`;
 }
 
 /** Shows an error instead of a view that has failed, which would otherwise freeze and look current. */

@@ -1,4 +1,4 @@
-// What needs attention: briefly on the board, and in full on the page of the object.
+// What needs attention: briefly in the overview, and in full on the page of the object.
 import { ActionButton } from "./actions.js";
 import { link, plain } from "./format.js";
 import { Dot, Output, withCode } from "./parts.js";

@@ -1,4 +1,4 @@
-// The requests of a service: its rates on the board, and its chart.
+// The requests of a service: its rates in the overview, and its chart.
 import { percent } from "./format.js";
 import { Empty } from "./parts.js";
 import { Timeline } from "./timeline.js";
@@ -9,7 +9,7 @@ import { html, useMemo } from "./vendor/preact.js";
 const rounded = (value) => (value < 100 ? Number(value.toPrecision(2)) : Math.round(value).toLocaleString("en"));
 const rate = (perSecond) => `${rounded(perSecond)}/s`;
 
-/** The two cells of a service on the board. They are empty without figures. */
+/** The two cells of a service in the overview. They are empty without figures. */
 export function RequestCells({ requests, errors }) {
   if (requests === undefined) return html`<span class="requests"></span><span class="failed"></span>`;
   const share = errors && Math.min(1, errors / requests);

@@ -8,7 +8,7 @@ const THEMES = [["light dark", "system"], ["light", "light"], ["dark", "dark"]];
 const SWITCH = [["on", "on"], ["off", "off"]];
 const KEYS = {
   "/": "Search",
-  "b s n v l e": "Board, stacks, nodes, volumes, logs, events",
+  "o s n v l e": "Overview, stacks, nodes, volumes, logs, events",
   Esc: "Close, or go up one level",
   t: "Light or dark",
   "?": "This dialog",

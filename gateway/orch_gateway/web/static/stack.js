@@ -73,7 +73,7 @@ export function Stack({ name, tab = "" }) {
   const stack = named(stacks, name);
   if (!stack) return html`<${Missing} kind="stack" name=${name} />`;
   const [current] = stack.releases;
-  const tabs = { "": ["Services", Overview], file: ["File", StackFile], history: ["History", History] };
+  const tabs = { "": ["Services", StackServices], file: ["File", StackFile], history: ["History", History] };
   const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
   const linkTo = (key) => (key ? link("stacks", name, key) : link("stacks", name));
   const tabLink = ([key, [text]]) =>
@@ -102,7 +102,7 @@ export function Stack({ name, tab = "" }) {
     <${Tab} name=${stack.name} stack=${stack} />`;
 }
 
-function Overview({ stack }) {
+function StackServices({ stack }) {
   return html`<${ServiceTable} services=${servicesOf(stack.name)} />
     <${Routes} services=${servicesOf(stack.name)} id=${stack.id} />
     <div class="pair">

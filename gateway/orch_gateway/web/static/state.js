@@ -68,7 +68,7 @@ function merged(table, changes) {
   return result;
 }
 
-/** Replaces only the services that a change has touched, so that the board draws only their rows. */
+/** Replaces only the services that a change has touched, so that the overview draws only their rows. */
 function withTasks(table, touched) {
   const result = new Map(table);
   for (const id of touched) if (result.has(id)) result.set(id, { ...result.get(id), tasks: [] });

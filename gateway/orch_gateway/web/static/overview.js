@@ -38,7 +38,7 @@ const LEGEND = [
   ["unreachable", "unreachable"],
 ];
 
-export function Board() {
+export function Overview() {
   const count = Math.min(problems.value.length, SHOWN_PROBLEMS);
   return html`<div class="home">
     <${Summary} />
@@ -123,11 +123,11 @@ function Placement() {
   const [filter, setFilter] = useState("all");
   const layout = useLayout(room);
   const usage = useUsage();
-  const traffic = useFigures("traffic.board", hasRoutes() ? {} : null).data?.services ?? {};
+  const traffic = useFigures("traffic.overview", hasRoutes() ? {} : null).data?.services ?? {};
   const { size } = sizeFor(room);
   const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length, "--stack": `${layout.stackWidth}px` };
   const options = Object.keys(FILTERS).map((key) => [key, key]);
-  const look = `board ${size} ${layout.isNarrow ? "narrow" : ""} ${hasRoutes() ? "routed" : ""}`;
+  const look = `overview ${size} ${layout.isNarrow ? "narrow" : ""} ${hasRoutes() ? "routed" : ""}`;
   return html`<section class=${look} ref=${section} style=${style} aria-labelledby="placement">
     <div class="tools">
       <h2 id="placement">Services and nodes</h2>
@@ -241,7 +241,7 @@ function ratesOf(services, traffic) {
   return { requests: sum("requests"), errors: sum("errors") };
 }
 
-/** Requests, errors, the first domains and the children. On a narrow board, they take a line of their own. */
+/** Requests, errors, the first domains and the children. In a narrow overview, they take a line of their own. */
 function Entrances({ routes, requests, errors, children }) {
   const shown = routes.toSorted((a, b) => a.redirects - b.redirects).slice(0, SHOWN_ROUTES);
   return html`<span class="entrances ${routes.length ? "" : "unrouted"}">
