@@ -71,7 +71,7 @@ class Backups:
     async def run(
         self, volumes: Sequence[str] = (), *, on_progress: OnProgress = None, on_saved: OnSaved = None
     ) -> builtins.list[SavedBackup]:
-        """Backs up now, and returns the new backups. They go on if the call is cancelled.
+        """Backs up now, and returns the new backups. They continue if the call is cancelled.
 
         Args:
             volumes: by default all that have a policy and belong to the caller.

@@ -233,7 +233,7 @@ class Services(Objects[Service]):
         return await self._act(service, UpdateRequest(resume=True))
 
     async def promote(self, service: str | Service, *, force: bool = False) -> WriteResult[Service]:
-        """Lets an update go on past its canaries.
+        """Lets an update continue past its canaries.
 
         Args:
             service: as in `rollback`.

@@ -1,4 +1,4 @@
-"""Reads the keys under a volume's ``x-orch``, and the labels that stand in for them."""
+"""Reads the keys under a volume's ``x-orch``, and the labels that are equivalent to them."""
 
 from __future__ import annotations
 

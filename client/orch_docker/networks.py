@@ -24,7 +24,7 @@ from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
 from orch_support.text import is_decimal
 
 _VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
-#: Stands in for the ingress network while no service needs it, because clients expect one.
+#: Takes the place of the ingress network while no service needs it, because clients expect one.
 INGRESS: Final = ingress_network("ingress".ljust(25, "0"))
 #: The networks that every Docker host has, by name.
 LOCAL_NETWORKS: Final = {

@@ -1,7 +1,7 @@
 """The settings that orch adds to Docker's services, one row each.
 
 Users give a setting as a key below ``x-orch``, or as a flag of ``orch service create`` and ``update``. Docker's clients
-drop ``x-orch``, so the service label ``orch.KEY`` stands in for the key. All three follow from the row, and so do
+drop ``x-orch``, so the service label ``orch.KEY`` is equivalent to the key. All three follow from the row, and so do
 exports, plans and the reference. CONTRIBUTING.md shows how to add one.
 
 Clients and the gateway turn all three into the same field before they send a spec. The managers check only that field,
@@ -68,7 +68,7 @@ class Setting(NamedTuple):
 
     @property
     def label(self) -> str:
-        """The service label that stands in for the key."""
+        """The service label that is equivalent to the key."""
         return _LABEL_PREFIX + self.name
 
     @property
@@ -290,7 +290,7 @@ SETTINGS: Final = {row.name: row for row in _ROWS}
 
 
 def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
-    """Yields a warning for each label that should stand in for a setting, but is misplaced, misspelt or stale."""
+    """Yields a warning for each label that is meant as a setting, but is misplaced, misspelt or stale."""
     on_service = set(spec.annotations.labels)
     on_container = set(spec.task.container.labels) - {ROLE_LABEL, PREFIX_LABEL}  # these two also work there
     routes_label = SETTINGS["routes"].label

@@ -31,7 +31,7 @@ def free_abandoned_operations() -> None:
 
 
 class _Completion:
-    """Stands in for the future. It always lets grpcio's coroutine run to its end, and reports to `outcome` instead."""
+    """Replaces the future. It always lets grpcio's coroutine run to its end, and reports to `outcome` instead."""
 
     def __init__(self, batch: Coroutine[None, None, None], outcome: asyncio.Future[None]) -> None:
         self._batch = batch

@@ -400,7 +400,7 @@ def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAct
 
 
 def on_destination(verb: str, unnamed: str) -> Describer:
-    """Returns the describer for requests about a destination. `unnamed` stands in if they give no name."""
+    """Returns the describer for requests about a destination. `unnamed` is the fallback if they give no name."""
 
     def describer(request: Any, _find: Finder) -> AuditAction:
         is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret

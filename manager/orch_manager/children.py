@@ -69,7 +69,7 @@ def prepare_child(timeout_ms: int, library: ModuleType) -> None:
 
 
 def _exit_with_manager(output: int) -> None:
-    """Waits until nobody can read the output. An order that went on would use up the CA's limits for nothing."""
+    """Waits until nobody can read the output. An order that continued would use up the CA's limits for nothing."""
     poller = select.poll()
     poller.register(output, select.POLLHUP)
     poller.poll()

@@ -1632,7 +1632,7 @@ class UpdateRequest(_message.Message):
     """Services only: pause or resume the current update or rollback. Leave `spec` unset."""
     resume: _builtins.bool
     promote: _builtins.bool
-    """Services only: let an update go on past its canaries. Leave `spec` unset."""
+    """Services only: let an update continue past its canaries. Leave `spec` unset."""
     run: _builtins.bool
     """Jobs only: start a run, which is neither a new revision of the job nor a release of its stack. Leave `spec` unset."""
     run_jobs: _builtins.bool

@@ -3141,7 +3141,7 @@ class CertificateStatus(_message.Message):
     not_before_unix_ms: _builtins.int
     not_after_unix_ms: _builtins.int
     is_provisional: _builtins.bool
-    """The local CA's certificate only stands in until an order succeeds."""
+    """The local CA's certificate is only the fallback until an order succeeds."""
     error: _builtins.str
     """Why the last attempt to obtain or renew it failed, and what to do about it. Empty after a success."""
     next_attempt_unix_ms: _builtins.int

@@ -144,7 +144,7 @@ int main(int count, char **word) {
         file_systems(word[1], count - 3, word + 3);
         put("/proc/self/oom_score_adj", "0");
         give_up_privileges();
-        check(read(go[0], path, 1) == 1 ? 0 : -1, "word to go on");
+        check(read(go[0], path, 1) == 1 ? 0 : -1, "word to continue");
         execve(words[0], words, environment);
         _exit(127);
     }
@@ -153,7 +153,7 @@ int main(int count, char **word) {
             snprintf(path, sizeof path, "/sys/fs/cgroup/%s/%s/pids.max", word[number], word[2]);
             put(path, "4096");
         }
-    check(write(go[1], "S", 1), "word to go on");
+    check(write(go[1], "S", 1), "word to continue");
     waitpid(pid, &status, 0);
     for (int number = 3; number < count; number++) {
         snprintf(path, sizeof path, "/sys/fs/cgroup/%s/%s", word[number], word[2]);

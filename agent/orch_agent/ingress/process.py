@@ -255,7 +255,7 @@ class HaproxyProcess:
         return "; ".join(alerts[:3]) or "its files are valid, so it may lack memory or file descriptors"
 
     async def close_ports(self) -> None:
-        """Frees the ports. HAProxy goes on serving its connections, but is not restarted."""
+        """Frees the ports. HAProxy keeps serving its connections, but is not restarted."""
         if not self._has_told_keeper_to_close:
             await self._keep_running(False)  # noqa: FBT003 -- a callback
             self._has_told_keeper_to_close = True

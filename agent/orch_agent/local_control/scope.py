@@ -20,13 +20,13 @@ from orch_rpc.method_access import cannot, method_named
 
 
 class DaemonPolicy(ServerPolicy):
-    """The policy of the daemon's socket. `teams` returns the teams that this node has heard of."""
+    """The policy of the daemon's socket. `teams` returns the teams that this node knows."""
 
     def __init__(self, teams: Callable[[], TeamsByName]) -> None:
         self._teams = teams
 
     def resolve_team(self, caller: Caller) -> str:
-        """Also accepts a team that this node has not heard of yet, which owns nothing here."""
+        """Also accepts a team that this node does not know yet, which owns nothing here."""
         team = stated_team(self._teams(), caller.team)
         return team.name if team else caller.team
 

@@ -120,7 +120,7 @@ class NodeLeases:
             self._accept(await self._answer, sent_ms)
             await self._settled.wait()
             if set(request.marked) != self._until_ms.keys() or set(request.fenced) != self._fenced:
-                self._must_ask.set()  # the leader waits to hear of the change
+                self._must_ask.set()  # the leader waits to be notified of the change
 
     def receive(self, answer: LeaseAnswer) -> None:
         """Handles a message from the leader."""

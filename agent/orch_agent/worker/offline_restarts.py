@@ -74,7 +74,7 @@ def replacements(
         if last.status.state not in _RESTARTABLE_STATES or last.spec.standalone.stays_stopped:
             continue
         if last.HasField("job_iteration"):
-            continue  # a leader may retry it too, or never hear of this attempt and repeat it
+            continue  # a leader may retry it too, or never learn of this attempt and repeat it
         decision = restart.decide_restart(last, history, last.spec.restart, now_ms)
         if decision.restart:
             created.append(_replacement(last, decision, now_ms, new_id()))

@@ -64,7 +64,7 @@ class BuildCallbacks:
                 self._socket.unlink(missing_ok=True)
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # A channel that closes cancels its calls, and the build must not go on waiting.
+        # A channel that closes cancels its calls, and the build must not keep waiting.
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(2 * RPC_TIMEOUT_S):
                 request = decode(await reader.readline(), Callback)

@@ -33,7 +33,7 @@ _STEADY_S: Final = 5.0
 
 
 async def _succeeds(step: Awaitable[None]) -> bool:
-    """Prints the error of a step, so that the other hosts can go on."""
+    """Prints the error of a step, so that the other hosts can continue."""
     try:
         await step
     except ExplainedError as error:

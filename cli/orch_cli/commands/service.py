@@ -236,7 +236,7 @@ async def _run_promote_stack(arguments: argparse.Namespace) -> int:
         failing = next(filter(promotion_refusal, services), None)
         if failing and not arguments.force:  # before any other canary is promoted
             why = f"{failing.spec.annotations.name}: {promotion_refusal(failing)}"
-            advice = f"return with `orch stack rollback {name}`, or go on with `orch stack promote --force {name}`"
+            advice = f"return with `orch stack rollback {name}`, or continue with `orch stack promote --force {name}`"
             raise CliError(f"cannot promote stack {name}", why, advice)
         main_services = (service for service in services if not service.rolls_with_pod)
         canaries = [service.id for service in main_services if awaits_promotion(service) or promotion_refusal(service)]

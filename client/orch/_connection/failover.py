@@ -33,7 +33,7 @@ _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
-#: How long a cancelled read may go on.
+#: How long a cancelled read may continue.
 _FINISH_S: Final = 1.0
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"

@@ -82,7 +82,7 @@ async def follow(
                 state.apply(await copy.next_changes())
                 changed.set()
 
-    # The manager ends a watch that is read too slowly, so reading goes on during the pauses.
+    # The manager ends a watch that is read too slowly, so reading continues during the pauses.
     reader = asyncio.create_task(read())
     reader.add_done_callback(lambda _: changed.set())
     try:

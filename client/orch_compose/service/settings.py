@@ -1,4 +1,4 @@
-"""Reads ``x-orch``, and the labels that stand in for it, by the table in `orch_model.x_orch_settings`."""
+"""Reads ``x-orch``, and the labels that are equivalent to it, by the table in `orch_model.x_orch_settings`."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
 
 API_ROLES: Final = ("read", "deploy", "admin")
-#: Container labels that stand in for these fields, because Docker clients do not send ``x-orch``.
+#: Container labels that are equivalent to these fields, because Docker clients do not send ``x-orch``.
 ROLE_LABEL: Final = "orch.docker_api"
 PREFIX_LABEL: Final = "orch.docker_api_prefix"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")

@@ -29,7 +29,7 @@ def sidecar_target(task: TaskSpec) -> str:
 
 
 def keeps_sidecar_target(service: Service) -> bool:
-    """Returns whether the previous version of a service has the same target, so that it can stand in for this one."""
+    """Returns whether the previous version of a service has the same target, so that it can replace this one."""
     return sidecar_target(service.spec.task) == sidecar_target(service.previous.spec.task)
 
 

@@ -331,7 +331,7 @@ def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
     if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
         return
     if is_stopped(service):
-        yield Step(0, CHANGE, "its release goes on when it is started")
+        yield Step(0, CHANGE, "its release continues when it is started")
         return
     if awaits_promotion(service):
         yield Step(0, CHANGE, status.message)

@@ -454,8 +454,8 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         elif copy.volume in snapshot.info.volumes_without_usable_copy:
             advice = (
                 "The volume has no current copy. When the node is up, save this one. "
-                f"To go on with it, run `orch volume create --node {target}`. "
-                "To go on with another copy, choose that one first, or the volume starts empty. "
+                f"To continue with it, run `orch volume create --node {target}`. "
+                "To continue with another copy, choose that one first, or the volume starts empty. "
                 f"Then run `orch volume rm --node {target}`."
             )
         yield ClusterProblem(

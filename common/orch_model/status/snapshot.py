@@ -80,7 +80,7 @@ class Snapshot:
 
     @cached_property
     def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
-        """The standalone containers, with their tasks. Lists omit their services, so these stand in."""
+        """The standalone containers, with their tasks. Lists omit their services, so these are used instead."""
         found = []
         for service_id, group in self.groups.items():
             known = self.services.get(service_id)
@@ -98,7 +98,7 @@ class Snapshot:
 
     @cached_property
     def services_and_containers(self) -> Mapping[str, Service]:
-        """The `services`, and those that stand in for the `containers`."""
+        """The `services`, and those that represent the `containers`."""
         return {**self.services, **{service.id: service for service, _ in self.containers}}
 
     @cached_property

@@ -63,7 +63,7 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
         )
         return OutageAdvice(text, "orch volume ls")
     failover = f"orch volume failover {quote(volume)}"
-    text = f"{bring_back} Or go on from the standby with `{failover}`, which says what would be lost."
+    text = f"{bring_back} Or continue from the standby with `{failover}`, which says what would be lost."
     return OutageAdvice(text, "orch volume ls", offers_failover=True)
 
 

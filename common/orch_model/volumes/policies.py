@@ -83,7 +83,7 @@ class Policy:
 
     @property
     def label(self) -> str:
-        """The label that stands in for the key, because Docker's clients drop ``x-orch``."""
+        """The label that is equivalent to the key, because Docker's clients drop ``x-orch``."""
         return f"orch.{self.name}"
 
     def get(self, spec: VolumeSpec) -> Any:

@@ -40,7 +40,7 @@ _LEASE: Final = (
 )
 _NO_STANDBY: Final = "{} will no longer have a standby"
 _GOES_ON: Final = (
-    "The users are stopped for that. It goes on after the deploy has finished, "
+    "The users are stopped for that. It continues after the deploy has finished, "
     "and orch status lists it until it is done"
 )
 _TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_GOES_ON}"

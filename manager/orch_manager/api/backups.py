@@ -55,7 +55,7 @@ class _Outputs:
 
     @contextmanager
     def noting_errors(self) -> Iterator[None]:
-        """Lets the command go on after a failure."""
+        """Lets the command continue after a failure."""
         try:
             with CancellationGuard():
                 yield
@@ -147,7 +147,7 @@ class BackupApi:
                 await self.operations.check(repository, outputs.report)
 
     async def _follow(self, what: str, work: Callable[[_Outputs], Awaitable[None]]) -> AsyncGenerator[RelayOutput]:
-        """Starts work that goes on without the client, and yields what it reports."""
+        """Starts work that continues without the client, and yields what it reports."""
         caller = current_call().caller
         outputs = _Outputs(caller.team)
 

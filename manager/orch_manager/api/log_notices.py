@@ -37,7 +37,7 @@ def may_have_logs(node: Node, targets: LogTargets, options: LogsOptions, now_ms:
 
 
 class Summaries:
-    """Combines what the nodes have found, so that a caller hears of each thing once."""
+    """Combines what the nodes have found, so that a caller is told each thing once."""
 
     def __init__(self, targets: LogTargets, options: LogsOptions, node_ids: Iterable[str], now_ms: int) -> None:
         self._targets = targets

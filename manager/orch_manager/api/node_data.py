@@ -145,7 +145,9 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
             "and then orch volume restore brings back each volume that has a backup"
         )
         if names := _with_standby(reader, node, lost):
-            advice = f"go on from the standby of {', '.join(names)} with orch volume failover {names[0]}; or {advice}"
+            advice = (
+                f"continue from the standby of {', '.join(names)} with orch volume failover {names[0]}; or {advice}"
+            )
         raise FailedPrecondition(what, _refusal(dependents), advice)
     last_standbys = _last_standbys(reader, node)
     if last_standbys and not force:

@@ -309,7 +309,7 @@ class VolumeCalls:
         what = f"cannot create volume {call.name}"
         if call.options or ANONYMOUS_LABEL in call.labels or not VOLUME_NAME.match(call.name):
             raise InvalidArgument(what, f"the label {names[0]} needs a volume with a valid name and no options")
-        # A node never changes the labels of a volume, so it would go on showing the first value.
+        # A node never changes the labels of a volume, so it would keep showing the first value.
         labels = {call.name: {label: call.labels.pop(label) for label in names}}
         write = partial(write_policy_labels, labels=labels, ids=self._ids, what=what)
         with translate_errors(what):

@@ -201,7 +201,7 @@ class Distributor:
             await asyncio.sleep(0)
 
     async def _prepare_broadcast(self) -> set[str]:
-        """Publishes the changes and starts the waiting drains. Returns the nodes that must hear of either."""
+        """Publishes the changes and starts the waiting drains. Returns the nodes that must be notified of either."""
         await self._catch_up()
         feed = self.feed
         node_ids = feed.audiences.of(feed.news) | feed.moved_from

@@ -49,7 +49,7 @@ class AgentSession:
         self._outbox: deque[ManagerMessage] = deque()
         self.has_ended = asyncio.Event()
         self.is_closed = asyncio.Event()
-        #: The drained tasks that the agent has yet to hear of, by `TrafficDrained.at_once`.
+        #: The drained tasks that the agent has not been notified of yet, by `TrafficDrained.at_once`.
         self._drained: dict[bool, dict[str, None]] = {}
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}
 

@@ -1,6 +1,6 @@
 """Decides what each destination hears. No I/O.
 
-Each destination has its own view of the problems and its own announcements. So it hears of the end of exactly those
+Each destination has its own view of the problems and its own announcements. So it is notified of the end of exactly those
 problems that it was told about. What destinations have in common is stored once, with their IDs.
 """
 
@@ -54,7 +54,7 @@ def _view_of(
         in_scope = {key: _told_to_stacks(each) for key, each in present.items() if each.affected(stacks)}
     least = Severity.CRITICAL if destination.only_critical else Severity.WARNING
     wanted = {key: each for key, each in in_scope.items() if each.severity >= least or key in announced}
-    # A stack hears of its outage and its recovery, however long a cause outside it lasts.
+    # A stack's receivers are notified of its outage and its recovery, however long a cause outside it lasts.
     causes = {key for key, each in wanted.items() if not stacks or each.stack in stacks}
     for key, problem in wanted.items():
         if problem.caused_by in causes or problem.caused_by not in present:

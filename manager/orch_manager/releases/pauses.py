@@ -41,7 +41,7 @@ def with_update_paused(service: Service, author: str, what: str) -> Service:
 
 
 def with_update_running(service: Service, now_ms: int, what: str) -> Service:
-    """Returns a copy of a service whose update or rollback goes on. Raises like `with_update_paused`."""
+    """Returns a copy of a service whose update or rollback continues. Raises like `with_update_paused`."""
     _require_unfinished(service, what)
     return with_update_resumed(service, now_ms)[0] if service.update_status.state in PAUSED else copy_of(service)
 

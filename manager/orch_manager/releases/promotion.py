@@ -1,4 +1,4 @@
-"""Lets an update go on past its canaries."""
+"""Lets an update continue past its canaries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def with_canary_promoted(service: Service, now_ms: int) -> Service:
-    """Returns a copy of a service whose update goes on past its canaries. Their failures so far no longer count."""
+    """Returns a copy of a service whose update continues past its canaries. Their failures so far no longer count."""
     edited = copy_of(service)
     start_trial(edited, now_ms)
     edited.update_status.CopyFrom(
@@ -34,7 +34,7 @@ def with_requested_promotion(service: Service, now_ms: int, what: str, *, force:
     name = service.spec.annotations.name
     refusal = promotion_refusal(service)
     if refusal and not force:
-        advice = f"return with `orch service rollback {name}`, or go on with `orch service promote --force {name}`"
+        advice = f"return with `orch service rollback {name}`, or continue with `orch service promote --force {name}`"
         raise FailedPrecondition(what, refusal, advice)
     edited = with_canary_promoted(service, now_ms)
     if refusal:  # otherwise the same errors would stop the update again

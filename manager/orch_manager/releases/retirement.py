@@ -46,7 +46,7 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     for service in written:
         pod_versions[name_of(service)] = pod_version(service)
         deserted.update(_deserted_targets(service, reader.get(Service, service.id) or Service()))
-        # What two services have shared before, they can go on sharing.
+        # What two services have shared before, they can keep sharing.
         before = _present_uses(reader.get(Service, service.id))
         successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
         if service.spec.endpoint.routes:
@@ -73,7 +73,7 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
 
 
 def _deserted_targets(sidecar: Service, stored: Service) -> Iterator[tuple[str, str]]:
-    """Yields the former targets beside which a sidecar cannot go on running, each with the reason."""
+    """Yields the former targets beside which a sidecar cannot keep running, each with the reason."""
     former = sidecar_target(sidecar.previous.spec.task)
     oldest = sidecar_target(stored.previous.spec.task)
     if has_fallback(sidecar) and not keeps_sidecar_target(sidecar) and exclusive_volume(sidecar.spec):

@@ -127,7 +127,7 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
         edited.wait.message = "waits for the release that removes it"
     elif is_stable(service):
         edited.ClearField("wait")
-    else:  # its new revision goes on waiting
+    else:  # its new revision keeps waiting
         edited.wait.reason = WAIT_REASON_UNCHECKED
         edited.wait.message = UNCHECKED
     return edited

@@ -104,7 +104,7 @@ class StandbyImages:
                 return
             _log.warning("standby.image_failed", image=image.name, node=node_id, reason=error)
             why = f"{node_name(self._reader, node_id)} lacks the image {image.name}: {error.why or error.what}"
-            advice = "the snapshots go on, but a failover would have to fetch it; check its registry and its login"
+            advice = "the snapshots continue, but a failover would have to fetch it; check its registry and its login"
             self._failures[key] = LastingFailure(why=why, advice=advice)
         except Exception as error:  # an image must not stop the leader
             _log.exception("standby.image_failed", error)

@@ -262,7 +262,7 @@ class _Runner:
         try:
             return find(needs_room=True), None
         except FailedPrecondition as error:
-            advice = "the snapshots go on, but after a failover the users would wait; make room there, or add a node"
+            advice = "the snapshots continue, but after a failover the users would wait; make room there, or add a node"
             return find(needs_room=False), LastingFailure(why=error.why[: defaults.EVENT_OUTPUT_BYTES], advice=advice)
 
     async def _start(self, volume: str, *, is_due: bool) -> Collection[str]:

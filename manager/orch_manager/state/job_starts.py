@@ -1,7 +1,7 @@
 """Starts the task of a job with limited attempts in two steps, so that the leader knows whether it may have run.
 
 The task is provisional until its node has prepared it. If the node is lost before that, the task was not an attempt.
-The confirmation is committed before the node hears of it, so every later leader knows of it too.
+The confirmation is committed before the node is notified, so every later leader knows of it too.
 """
 
 from __future__ import annotations

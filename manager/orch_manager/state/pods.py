@@ -30,7 +30,7 @@ def sidecars(reader: StoreReader, spec: ServiceSpec) -> list[Service]:
 def pod_services(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the services of a service's pod, each sidecar after its target. Without a pod, that is the service alone.
 
-    The service stands in for the stored one of its name, so it may have a spec that is yet to be written.
+    The service replaces the stored one of its name, so it may have a spec that is yet to be written.
     """
     chain = {service.spec.annotations.name: service}
     target = target_service(reader, service.spec)

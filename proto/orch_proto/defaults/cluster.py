@@ -342,7 +342,7 @@ BACKUPS_AT_ONCE: Final = _group.add(
     "nodes that save volumes at once", 4, "count", "limit", "they share the target's bandwidth"
 )
 BACKUP_TURN_MS: Final = _group.add(
-    "time for which a backup holds up other nodes or the state", 600_000, "ms", "limit", "it then goes on beside them"
+    "time for which a backup holds up other nodes or the state", 600_000, "ms", "limit", "it then continues beside them"
 )
 BACKUP_STALL_MS: Final = _group.add(
     "step of a backup without progress", 3_600_000, "ms", "limit", "listing millions of files shows none"
@@ -354,7 +354,7 @@ BACKUP_GROUP_VOLUMES: Final = _group.add(
     "volumes that are saved together", 100, "count", "limit", "each of their backups lists them all"
 )
 BACKUP_COMMANDS: Final = _group.add(
-    "backup commands in progress", 16, "count", "limit", "they go on without their clients"
+    "backup commands in progress", 16, "count", "limit", "they continue without their clients"
 )
 BACKUP_KEY_LENGTH: Final = _group.add(
     "characters that your own recovery key needs", 16, "count", "limit", "it protects the key of the root CA"

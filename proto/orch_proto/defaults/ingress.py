@@ -29,7 +29,7 @@ ROUTE_FAILING_ERRORS: Final = _group.add(
     "fewest errors of a failing route", 5, "count", "default", "fewer can be chance"
 )
 ROUTE_FAILING_MS: Final = _group.add(
-    "time for which a route's errors must go on", 30_000, "ms", "default", "a burst is not a problem"
+    "time for which a route's errors must continue", 30_000, "ms", "default", "a burst is not a problem"
 )
 ROUTE_SILENCE_MS: Final = _group.add(
     "time for which a route stays failing without requests", 3_600_000, "ms", "default", "silence is not recovery"

@@ -71,7 +71,7 @@ def test_a_stopped_container_keeps_its_volumes_and_its_image(docker: DockerCli, 
     docker("volume", "rm", "held")
 
 
-def test_anonymous_volumes_go_on_request(docker: DockerCli, playground: Playground) -> None:
+def test_anonymous_volumes_continue_request(docker: DockerCli, playground: Playground) -> None:
     """``--rm`` and ``rm -v`` delete them, unless another container uses them or has only borrowed them by name."""
     before = volumes_of(docker)
     docker("run", "--rm", "-v", "/data", "test:1", "true")

@@ -244,7 +244,7 @@ def test_files_outlive_a_cluster_that_forgets_their_container(tmp_path: Path, bu
         playground.orch("stop", "old", "new")
         playground.power_off(2)
         playground.orch("rm", "old", "new")
-        playground.playground("kill", "node-1", "--part", "manager")  # the node hears of it from another leader
+        playground.playground("kill", "node-1", "--part", "manager")  # the node learns of it from another leader
         playground.recover()
         wait_for(lambda: not files_on(playground, 2), "the files to go")
         assert "orphan" not in playground.orch("volume", "ls", "-q").stdout

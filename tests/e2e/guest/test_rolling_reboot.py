@@ -30,7 +30,7 @@ def install(host: Host) -> None:
 
 
 def is_settled(host: Host) -> bool:
-    """Returns whether an operator would go on to the next node."""
+    """Returns whether an operator would continue to the next node."""
     return has_three_managers(host) and "6/6" in host.run("orch service ls", check=False)
 
 

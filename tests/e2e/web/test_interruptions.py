@@ -73,7 +73,7 @@ def test_an_edited_file_outlasts_an_outage_other_views_and_a_reload(shop: Playgr
 
 
 def test_a_page_that_has_slept_is_stale_at_once(shop: Playground, sign_in: SignIn) -> None:
-    """Timers stand still while a laptop sleeps, but its clock goes on."""
+    """Timers stand still while a laptop sleeps, but its clock continues."""
     tab = sign_in(shop)
     tab.page.clock.install()
     tap = Tap(tab, "")

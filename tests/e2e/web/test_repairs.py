@@ -136,7 +136,7 @@ def test_a_restore_outlasts_its_tab_and_happens_once(cluster: Playground, sign_i
         each.role("checkbox", "I accept this").check()
     (before,) = cluster.running("shop_db")
     press(tab, "Restore")
-    expect(tab.text("The restore goes on")).to_be_visible()
+    expect(tab.text("The restore continues")).to_be_visible()
     tab.page.goto("about:blank")
     wait_for(lambda: [task for task in cluster.running("shop_db") if task.id != before.id], "the new task", 60)
     assert rows(cluster).read_text() == "earlier"
@@ -183,7 +183,7 @@ def test_a_lost_manager_is_repaired_from_the_web_ui_alone(cluster: Playground, s
     look(tab, "restore", "The copy of shop_data on node-3 is kept", "--node node-2")
     tab.role("checkbox", "I accept this").check()
     press(tab, "Restore")
-    look(tab, "progress", "The restore goes on")
+    look(tab, "progress", "The restore continues")
     expect(tab.role("dialog")).to_be_hidden()
 
     tab.role("button", "Remove").click()

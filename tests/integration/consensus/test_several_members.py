@@ -143,7 +143,7 @@ async def test_leadership_transfer(cluster: Cluster) -> None:
 
 @running
 async def test_a_failed_transfer_leaves_a_leader(cluster: Cluster) -> None:
-    """A transfer to a member that is down fails, and the cluster goes on."""
+    """A transfer to a member that is down fails, and the cluster continues."""
     cluster.detect_failures_quickly()
     leader = await cluster.grow(3)
     away = leader.status().peers[0].raft_id

@@ -47,7 +47,7 @@ async def keep_writing(cluster: EtcdCluster, writes: dict[bytes, asyncio.Task[Ap
 @pytest.mark.slow
 @running
 async def test_an_answer_that_comes_after_another_leader_applies_nothing_twice(cluster: EtcdCluster) -> None:
-    """The late answer: a write is done, but another member leads before its caller hears of it."""
+    """The late answer: a write is done, but another member leads before its caller learns of it."""
     old = await cluster.grow(2)
     cluster.hold_writes(1, answers=True)
     writes = {b"late": propose(old, b"late")}
@@ -107,7 +107,7 @@ async def test_a_write_that_arrives_after_an_election_is_refused(cluster: EtcdCl
 @pytest.mark.slow
 @running
 async def test_a_write_whose_answer_is_lost_is_acknowledged(cluster: EtcdCluster) -> None:
-    """The repeated request fails, but the leader finds its record and goes on leading."""
+    """The repeated request fails, but the leader finds its record and keeps leading."""
     leader = await cluster.grow(2)
     cluster.hold_writes(1, answers=True)
     proposal = propose(leader, b"once")

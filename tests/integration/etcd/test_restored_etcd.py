@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.usefixtures("impatient"), pytest.mark.slow]
 
 
 async def back_up_and_continue(cluster: EtcdCluster) -> int:
-    """Backs etcd up after one command, goes on for two terms, and returns the last term."""
+    """Backs etcd up after one command, continues for two terms, and returns the last term."""
     await propose(await cluster.grow(2), b"kept")
     cluster.etcd.ctl("snapshot", "save", str(cluster.directory / "backup"))
     for raft_id in (2, 1):

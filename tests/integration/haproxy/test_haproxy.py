@@ -224,7 +224,7 @@ async def test_retiring(harness: Harness) -> None:
 
 @with_harness()
 async def test_a_service_with_too_many_targets(harness: Harness) -> None:
-    """It keeps the tasks that it had and gives up those that leave. Other services go on changing."""
+    """It keeps the tasks that it had and gives up those that leave. Other services keep changing."""
     harness.max_targets = 2
     await harness.assign("big", route("big.test"), tasks=["a", "b"])
     await harness.assign("big", route("big.test"), route("new.test"), tasks=["b", "c", "d"])
@@ -238,7 +238,7 @@ async def test_a_service_with_too_many_targets(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_silent_node(harness: Harness) -> None:
-    """Open requests to a task on a silent node go on. It gets new ones only while no other task exists."""
+    """Open requests to a task on a silent node continue. It gets new ones only while no other task exists."""
     await harness.assign("web", SHOP, tasks=["far"])
     client, socket = await harness.connect("shop.test"), await harness.connect("shop.test")
     assert (await socket.ask("/", UPGRADE)).status == 101
@@ -411,7 +411,7 @@ async def test_reload_while_holding(harness: Harness) -> None:
 @pytest.mark.long
 @with_harness(start_ms=3000)
 async def test_failed_reload(harness: Harness) -> None:
-    """The log has HAProxy's reason, and the old process goes on."""
+    """The log has HAProxy's reason, and the old process continues."""
     await harness.assign("web", SHOP, tasks=["web"])
     harness.haproxy.files.write("backends/b0.cfg", "global\n  damaged\n")
     api = await harness.haproxy.connect()

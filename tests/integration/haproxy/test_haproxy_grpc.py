@@ -129,7 +129,7 @@ async def test_failed_calls_are_errors(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_draining(harness: Harness) -> None:
-    """New calls leave a task although its stream goes on. Once that ends, no connection holds up the task."""
+    """New calls leave a task although its stream continues. Once that ends, no connection holds up the task."""
     async with connected(harness) as channel:
         stream = channel.stream_stream("/test/Echo")()
         assert await exchange(stream) == b"a!"

@@ -268,7 +268,7 @@ async def test_upgrade(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness(hold_ms=100)
 async def test_upgrade_whose_reload_fails(harness: Harness) -> None:
-    """The old process goes on with the open hosts only."""
+    """The old process continues with the open hosts only."""
     await _leave_a_proxy_without_guards(harness)
     harness.haproxy.files.write("backends/broken.cfg", "nonsense\n")
     harness.options = replace(harness.options, start_ms=500)

@@ -79,7 +79,7 @@ def test_a_lease_ends_without_any_process_and_resumes_with_a_renewal(lab: Lab, n
 def test_a_stall_before_the_system_call_does_not_reopen_the_fence(
     server: str, stalled: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The process reads the clock for one of the sets, and goes on only after the lease has ended."""
+    """The process reads the clock for one of the sets, and continues only after the lease has ended."""
     commit = Nftables.commit
     renewals = []
     now_ms = 0

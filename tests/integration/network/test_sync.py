@@ -241,7 +241,7 @@ def test_a_resend_spares_a_network_that_is_assigned_meanwhile(
 
 
 def test_a_port_passes_from_one_service_to_another(lab: Lab, net: NetworkClient) -> None:
-    """The port stays open if the node hears of its new service first."""
+    """The port stays open if the node learns of its new service first."""
 
     async def scenario() -> None:
         agent = Agent(lab)
@@ -286,7 +286,7 @@ def test_no_request_overtakes_its_network(lab: Lab, net: NetworkClient, monkeypa
 
 
 def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: NetworkClient) -> None:
-    """The hook can reach a new task. While it waits, the network goes on and nothing is confirmed."""
+    """The hook can reach a new task. While it waits, the network continues and nothing is confirmed."""
 
     async def scenario() -> None:
         agent, calls, replies = Agent(lab), asyncio.Queue[set[str]](), asyncio.Queue[None]()

@@ -155,7 +155,7 @@ def test_the_pool_exists_only_while_it_is_needed(host: Disk) -> None:
 
 
 def test_a_full_host_after_fstrim_does_not_stop_a_volume(host: Disk) -> None:
-    """The pool's blocks stay reserved, so writes go on. The pool then reports that it cannot grow."""
+    """The pool's blocks stay reserved, so writes continue. The pool then reports that it cannot grow."""
     store = start(host)
     data = create(store)
     for point in (store.pool.path, host.point):

@@ -157,7 +157,7 @@ def test_a_command_that_locks_a_stream(own_node: RuntimeNode, layer: str, number
 
 
 def test_a_build_step_that_locks_its_output_times_out(own_node: RuntimeNode, layer: str) -> None:
-    """The step is stopped before it can go on."""
+    """The step is stopped before it can continue."""
     upper, work = own_node.directory / "upper", own_node.directory / "work"
     upper.mkdir()
     work.mkdir()

@@ -1,4 +1,4 @@
-"""No stored object can stop the leader: an exception marks that object, and everything else goes on."""
+"""No stored object can stop the leader: an exception marks that object, and everything else continues."""
 
 from __future__ import annotations
 
@@ -220,7 +220,7 @@ def test_a_bad_network_marks_itself_and_its_services() -> None:
 
 
 def test_an_exception_without_an_object_pauses_one_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cluster carries the mark, and the other loops go on."""
+    """The cluster carries the mark, and the other loops continue."""
     break_function(monkeypatch, removal.RemovalLoop, "step", bool)
 
     async def scenario() -> None:

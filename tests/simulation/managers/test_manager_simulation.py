@@ -64,7 +64,7 @@ def test_lost_node_tasks_are_replaced() -> None:
         node = cluster.store.get(Node, "node0")
         assert node is not None
         assert node.status.state == NodeState.NODE_STATE_DOWN
-        assert cluster.agents[0].running(), "programs go on while the agent is away"
+        assert cluster.agents[0].running(), "programs continue while the agent is away"
         assert len(cluster.agents[1].running()) == 4
         cluster.agents[0].connected = True
         await cluster.converge()

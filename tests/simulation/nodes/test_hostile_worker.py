@@ -230,7 +230,7 @@ def test_a_worker_cannot_confuse_its_task_with_its_node() -> None:
 
 
 def test_a_removed_worker_cannot_keep_its_session_by_not_reading() -> None:
-    """It could go on reporting, and every drain would wait for it."""
+    """It could keep reporting, and every drain would wait for it."""
 
     async def scenario() -> None:
         async with feed_harness.attached(1) as harness:

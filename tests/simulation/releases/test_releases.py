@@ -30,7 +30,7 @@ CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
 @pytest.mark.parametrize("automatic", [True, False])
 @pytest.mark.slow
 def test_a_rollback_skips_a_version_that_never_ran(failed: str, *, automatic: bool) -> None:
-    """Whether its update paused, went on without a running task or is stuck, a version is no rollback target."""
+    """Whether its update paused, continued without a running task or is stuck, a version is no rollback target."""
 
     async def scenario() -> None:
         async with deployed(shop(), shop(V2)) as cluster:

@@ -1,4 +1,4 @@
-"""`orch stack stop` holds whatever happens, and the start goes on from there. `Maintain` checks that nothing runs."""
+"""`orch stack stop` holds whatever happens, and the start continues from there. `Maintain` checks that nothing runs."""
 
 from __future__ import annotations
 

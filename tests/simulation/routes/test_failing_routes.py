@@ -189,7 +189,7 @@ def test_errors_through_one_node_name_it() -> None:
 
 
 def test_a_new_task_in_the_stack_may_be_the_repair() -> None:
-    """The failure stays if the errors go on. Otherwise a quiet site need not wait for visitors."""
+    """The failure stays if the errors continue. Otherwise a quiet site need not wait for visitors."""
 
     async def scenario(cluster: Routed) -> None:
         await cluster.apply(shop(ROUTE))

@@ -53,7 +53,7 @@ async def replace(harness: Harness, of: Service, slot: int, node_id: str) -> Non
 
 
 def test_a_change_for_two_nodes_costs_the_same_in_any_cluster() -> None:
-    """Neither the other nodes nor the other tasks of the service add to the work, or hear of it."""
+    """Neither the other nodes nor the other tasks of the service add to the work, or learn of it."""
 
     async def work(nodes: int, replicas: int) -> Counter[str]:
         async with cluster(nodes, replicas) as harness:
@@ -302,7 +302,7 @@ def test_a_drain_waits_for_the_followers_of_a_topic_that_its_service_has_left() 
 
 
 def test_tasks_that_stop_together_share_one_confirmation() -> None:
-    """Each follower is asked once, and their node hears of them in one message."""
+    """Each follower is asked once, and their node learns of them in one message."""
 
     async def scenario() -> None:
         async with cluster(3, 8) as harness:
@@ -317,7 +317,7 @@ def test_tasks_that_stop_together_share_one_confirmation() -> None:
 
 
 def test_a_node_that_never_confirms_holds_up_the_drains_of_others_only_for_a_while() -> None:
-    """It goes on holding up those of the services that it follows."""
+    """It keeps holding up those of the services that it follows."""
 
     async def scenario() -> None:
         async with cluster(4, 4) as harness:

@@ -81,7 +81,7 @@ def test_a_task_that_never_started_moves(variant: str) -> None:
 
 @pytest.mark.parametrize("reboots", [False, True])
 def test_a_task_that_may_have_started_is_not_repeated(*, reboots: bool) -> None:
-    """The leader never hears of the start, and a reboot makes the node forget it too."""
+    """The leader never learns of the start, and a reboot makes the node forget it too."""
 
     async def scenario() -> None:
         async with deployed(once()) as cluster:

@@ -137,7 +137,7 @@ async def test_depends_on(cluster: JobCluster) -> None:
 
 @simulated
 async def test_without_managers(cluster: JobCluster) -> None:
-    """On its own, a node starts no task of a job: the leader would repeat an attempt that it never hears of."""
+    """On its own, a node starts no task of a job: the leader would repeat an attempt that it was never notified of."""
     replicated = job(2)
     replicated.annotations.name = "shop_replicated"
     await cluster.deploy(job(None), replicated)

@@ -184,7 +184,7 @@ def test_each_due_time_runs_once_or_is_reported(seed: int, start: str, days: int
 
 
 def test_a_clock_that_was_days_ahead_does_not_silence_a_schedule() -> None:
-    """After the correction, runs go on. The due time that has already run does not run again."""
+    """After the correction, runs continue. The due time that has already run does not run again."""
 
     async def main() -> None:
         loops = Calendar("2027-06-01T12:00Z")
@@ -253,7 +253,7 @@ def test_a_step_back_repeats_no_due_time(is_changed: bool) -> None:  # noqa: FBT
 @pytest.mark.slow
 @pytest.mark.parametrize(("back_h", "outages"), [(40, 0), (24 * 365, 0), (100, 20)])
 def test_a_long_step_back_repeats_no_due_time(back_h: int, outages: int) -> None:
-    """Nor does the step that undoes it. The runs that are left out are reported, and then the schedule goes on."""
+    """Nor does the step that undoes it. The runs that are left out are reported, and then the schedule continues."""
 
     async def main() -> None:
         loops = Calendar("2027-06-01T12:00Z")

@@ -249,7 +249,7 @@ async def test_history_keeps_the_tasks_of_its_runs(cluster: ScheduleCluster) -> 
 
 @simulated
 async def test_a_change_reaches_a_task_without_a_node(cluster: ScheduleCluster) -> None:
-    """Correcting a constraint lets the run go on."""
+    """Correcting a constraint lets the run continue."""
     spec = scheduled()
     spec.task.placement.constraints.append("node.hostname==nowhere")
     await cluster.deploy(spec)

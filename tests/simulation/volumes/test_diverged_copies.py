@@ -157,7 +157,7 @@ async def test_no_task_takes_over_an_orphaned_copy(cluster: SimulatedCluster) ->
 
 
 @simulated
-async def test_a_global_task_goes_on_with_the_copy_of_a_host_that_joins_again(cluster: SimulatedCluster) -> None:
+async def test_a_global_task_continues_with_the_copy_of_a_host_that_joins_again(cluster: SimulatedCluster) -> None:
     """The copies of the service's other tasks have not taken its place."""
     spec = global_user()
     spec.task.container.mounts[0].source = "own"

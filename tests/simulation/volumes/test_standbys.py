@@ -230,7 +230,7 @@ async def test_a_restored_state_deletes_nothing_that_it_does_not_know(pools: Poo
 @pytest.mark.slow
 @with_pools
 async def test_images(pools: Pools) -> None:
-    """The standby's node gets a new image at once. If it cannot, the snapshots go on, and the record says so."""
+    """The standby's node gets a new image at once. If it cannot, the snapshots continue, and the record says so."""
     service = database()
     with patch.object(ImageCopies, "bring") as bring:
         await pools.deploy(service, period_s=86_400)

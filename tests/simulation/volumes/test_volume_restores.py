@@ -212,7 +212,7 @@ async def test_a_restore_stays_with_the_stable_revision(cluster: SimulatedCluste
 
 @simulated
 async def test_only_a_copy_in_use_replaces_an_archive(cluster: SimulatedCluster) -> None:
-    """So a nightly export goes on beside a diverged copy, and the advice to save that one destroys no earlier one."""
+    """So a nightly export continues beside a diverged copy, and the advice to save that one destroys no earlier one."""
     await lose_node2(cluster, is_removed=False)
     await restore(cluster, [saved()], target="node1")
     cluster.agents[2].connected = True

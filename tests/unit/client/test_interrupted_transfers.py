@@ -53,7 +53,7 @@ def test_the_loss_of_the_leader_after_the_switch_is_no_failure(kind: str) -> Non
     assert transferred(kind, [STOPPING, DATA, LOST]) == ["data"]
 
 
-def test_a_drain_goes_on_with_the_remaining_volumes() -> None:
+def test_a_drain_continues_with_the_remaining_volumes() -> None:
     """It reports those of both attempts."""
     assert transferred("EVACUATE", [DATA, LOST], [WAL, END]) == ["data", "wal"]
 

@@ -151,7 +151,7 @@ def test_a_loop_ends_if_an_error_replaces_its_cancellation(boundary: Callable[[]
 
 
 def test_the_clean_up_of_a_cancelled_task_sees_its_errors() -> None:
-    """It can then retry, or go on to its next step."""
+    """It can then retry, or continue to its next step."""
 
     async def clean_up() -> None:
         with suppress(asyncio.CancelledError):

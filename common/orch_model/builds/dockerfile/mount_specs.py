@@ -113,7 +113,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
 
 
 def _identity(kind: str, options: dict[str, str]) -> str:
-    """Returns the option `id`, or what stands in for it in a mount of a secret or an agent."""
+    """Returns the option `id`, or its default in a mount of a secret or an agent."""
     if options.get("id"):
         return options["id"]
     file_name = posixpath.basename(options.get("target", ""))

@@ -112,7 +112,7 @@ function Preview({ action, name, plan }) {
   }
   if (action === "pause") {
     const held = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
-    return html`<p>Replacements that have begun go on. ${held} will keep the old version until you resume.</p>`;
+    return html`<p>Replacements that have begun continue. ${held} will keep the old version until you resume.</p>`;
   }
   return html`<${Plan} plan=${plan} ifEmpty=${ifEmpty} />${note && html`<p class="dim">${note}</p>`}`;
 }

@@ -41,7 +41,7 @@ export function RestoreProgress({ progress: { step, done, total } }) {
     ${total > 0 && html`<p class="check" aria-live="off">
       <progress aria-label="Restored data" value=${done} max=${total}></progress> ${bytes(done)} of ${bytes(total)}
     </p>`}
-    <p class="dim">The restore goes on if you close this dialog or the tab.</p>`;
+    <p class="dim">The restore continues if you close this dialog or the tab.</p>`;
 }
 
 /** The volumes that a node's removal would lose. `onRestore` gets the name of one. */

@@ -45,7 +45,7 @@ export async function connect() {
 async function serve() {
   let watchdog;
   await new Promise((resolve) => {
-    // Timers stand still while the computer sleeps, but this clock goes on.
+    // Timers stand still while the computer sleeps, but this clock continues.
     let limit = LOADING_MS;
     let deadline = Date.now() + limit;
     watchdog = setInterval(() => Date.now() > deadline && resolve(), CHECK_MS);

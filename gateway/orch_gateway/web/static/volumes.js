@@ -27,7 +27,7 @@ const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name
 /** Returns what a copy's state means, and the command that helps. */
 function adviceFor({ name, node, state, damage, type, backup, standby }) {
   if (standby && (state === "lost" || state === "unreachable")) {
-    return ["Its data is out of reach. To go on from the standby:", `orch volume failover ${name}`];
+    return ["Its data is out of reach. To continue from the standby:", `orch volume failover ${name}`];
   }
   const remove = `orch volume rm --node ${node} ${name}`;
   const save = `orch volume export --from ${node} ${name} ${name}-${node}.tar`;
@@ -36,7 +36,7 @@ function adviceFor({ name, node, state, damage, type, backup, standby }) {
   const advice = {
     stale: ["Its data has moved to another node. To free its space:", remove],
     diverged: ["It was replaced, but may have newer data. To save that:", save],
-    orphaned: ["Its users went on without it. To save its data:", save],
+    orphaned: ["Its users continued without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", restore],
     lost: ["Its node was removed, and its users wait. To restore a backup:", restore],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],

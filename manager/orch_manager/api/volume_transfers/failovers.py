@@ -67,7 +67,7 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
     if not has_standby(reader, named):
         if policies_of(reader, volume).standby_ms:
             why = "no node of the cluster has received a snapshot of it"
-            raise FailedPrecondition(what, why, "`orch status` says why, and how else to go on")
+            raise FailedPrecondition(what, why, "`orch status` says why, and how else to continue")
         advice = "add `x-orch: {standby: 1m}` to the volume in its stack file, and deploy that"
         raise FailedPrecondition(what, "it has no standby", advice)
 
@@ -216,7 +216,7 @@ class _Unattended(Failover):
 
     async def _check_obstacles(self, plan: Plan) -> None:
         if found := await self._obstacles(plan):
-            raise FailedPrecondition(plan.what, found[0], f"to go on anyway: orch volume failover {plan.volumes[0]}")
+            raise FailedPrecondition(plan.what, found[0], f"to continue anyway: orch volume failover {plan.volumes[0]}")
 
     async def _wait_for_users(self, *_: Any) -> None:
         pass

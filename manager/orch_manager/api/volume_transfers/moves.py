@@ -138,7 +138,9 @@ class Move(Transfer):
             return ()
         await self._streams.wait_for(source)
         if not node_is_up(self._store.get(Node, source)):
-            advice = f"repeat the command when it is ready; to go on from a standby: orch volume failover {wanted[0]}"
+            advice = (
+                f"repeat the command when it is ready; to continue from a standby: orch volume failover {wanted[0]}"
+            )
             raise Unavailable(self._what, f"node {self._name(source)} is down", advice)
         return tuple(
             [found.name for name in wanted for found in await self._listed(name, source) if found.is_subvolume]

@@ -270,7 +270,7 @@ class Restore(Transfer):
             await self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
         others = await self._read(planning.other_volumes, plan.volumes, holder)
         if awaited := ", ".join(name for name in others if _places(self._store, name) == [plan.source]):
-            await self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to go on")
+            await self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to continue")
 
 
 class RestoreDryRun(Restore):

@@ -178,7 +178,7 @@ class Transfer(ABC):
             if standby.HasField("failure") or not task_states.node_is_up(self._store.get(Node, copy.node_id)):
                 await self._warn(
                     f"this gives up the standby of {copy.volume} from {backup_time(standby.taken_at_unix_ms)}; "
-                    f"to go on from that instead: orch volume failover {copy.volume}"
+                    f"to continue from that instead: orch volume failover {copy.volume}"
                 )
 
     # ---- writing a copy ------------------------------------------------------------------------------

@@ -117,7 +117,7 @@ class TaskReaper:
 
 
 def _record_removal(transaction: Transaction, run: Task) -> None:
-    """Lets a node delete the files of a removed container, even if it first hears of that from another leader."""
+    """Lets a node delete the files of a removed container, even if it first learns of that from another leader."""
     container = transaction.get(Service, run.service_id)
     is_removed = container is not None and container.pending_delete
     if not is_removed or transaction.get(Node, run.node_id) is None:

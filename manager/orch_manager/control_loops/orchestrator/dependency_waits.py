@@ -119,7 +119,7 @@ class DependencyWaits:
         for slot in list(readiness.changed):
             tasks = transaction.find(Task, slot=(service.id, slot))
             if is_global(service) and not _counts_node(transaction, service, str(slot), tasks):
-                tasks = []  # they must not stand in for those of a node that counts
+                tasks = []  # they must not be counted in place of those of a node that counts
             readiness.record(service, slot, tasks)
         return service, readiness
 

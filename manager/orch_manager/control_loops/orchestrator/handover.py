@@ -1,4 +1,4 @@
-"""Decides how long a task that is due to stop goes on serving. See docs/decisions/0055-handover.md.
+"""Decides how long a task that is due to stop keeps serving. See docs/decisions/0055-handover.md.
 
 A task in a handover keeps running, and getting traffic, until another task can take over. After the order to stop, it
 may serve a little longer for a proxy that has not noticed yet.
@@ -54,7 +54,7 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
     if starts_first:
         waiting = [task for task in leaving if _may_come_up(context, by_slot[task.slot], task)]
     elif len(leaving) < len(serving):
-        return {}  # another task goes on serving
+        return {}  # another task keeps serving
     else:
         # A task that is already waiting stays the one that waits.
         last = max(leaving, key=lambda task: (task.handover_since_unix_ms, task.slot))

@@ -60,7 +60,7 @@ def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
     service = context.service
     has_waiting_revision = has_fallback(service) and is_waiting(service)
-    if is_scheduled(service) and has_waiting_revision:  # the schedule goes on with the stable revision
+    if is_scheduled(service) and has_waiting_revision:  # the schedule continues with the stable revision
         return _decide(replace(context, service=without_new_revision(service))).for_stable_revision()
     return _decide(context)
 

@@ -65,7 +65,7 @@ def decide(context: ServiceContext) -> Decisions:
 
 
 def _may_stay(task: Task, context: ServiceContext) -> bool:
-    """Returns whether a task could go on serving if its move were abandoned."""
+    """Returns whether a task could keep serving if its move were abandoned."""
     return task_states.is_serving(task) and not eviction_of(task, context).reason
 
 

@@ -300,7 +300,7 @@ def _final_status(
 def _failure_status(
     slots: Slots, config: UpdateConfig, progress: UpdateProgress, *, rolling_back: bool
 ) -> SetUpdateState | None:
-    """Returns what the failure action makes of a rollout that has failed. None if it goes on."""
+    """Returns what the failure action makes of a rollout that has failed. None if it continues."""
     if _would_end_service(slots, config, progress):
         what = _unmet_constraints(slots)
         change = _on_failure(slots.service, config, what, rolling_back=False)

@@ -87,7 +87,7 @@ def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
         return 0
     serving = list(filter(task_states.is_serving, slots.context.tasks))
     met = set(map(_needs, serving))
-    # A new revision that runs nowhere must not go on to what may be the last working replica.
+    # A new revision that runs nowhere must not continue to what may be the last working replica.
     is_tried = not has_new_revision(slots.service) or any(belongs_to(task, slots.service) for task in serving)
 
     def lacks_only_room(task: Task) -> bool:

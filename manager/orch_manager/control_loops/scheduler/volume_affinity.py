@@ -320,15 +320,15 @@ class Affinities:
         return bool(copy.standby.snapshot_id) and copy.standby.node_id in self._nodes.infos
 
     def _way_on(self, volume: str, info: NodeInfo) -> str:
-        """Returns how the users of a protected volume can go on without its node."""
+        """Returns how the users of a protected volume can continue without its node."""
         index = self._nodes.volumes
         copy = index.copies(volume).get(info.node.id) or VolumeCopy()
         if self._has_standby(copy) and copy.is_leased:
             return "it fails over when its lease has ended, or orch status says why not"
         if self._has_standby(copy):
-            return f"to go on from its standby: orch volume failover {volume}"
+            return f"to continue from its standby: orch volume failover {volume}"
         if index.policies(volume).HasField("backup"):
-            return f"to go on from its last backup: orch volume restore {volume}"
+            return f"to continue from its last backup: orch volume restore {volume}"
         return "it has no standby yet, and never starts empty"
 
     def _conflict(self, affinity: Affinity) -> str:

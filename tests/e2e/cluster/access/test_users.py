@@ -20,7 +20,7 @@ _ORCH_STREAMS = (("exec", "-i", "idle_web", "sh"), ("logs", "-f", "idle_web"), (
 
 
 def test_idle_streams_end_on_every_manager(tmp_path: Path, busybox: str) -> None:
-    """Shells, log streams and events end on the leader and on a follower. Other users and local shells go on."""
+    """Shells, log streams and events end on the leader and on a follower. Other users and local shells continue."""
     playground = Playground(f"users-{os.getpid()}", unique_subnet(7), tmp_path, managers=2)
     with running_playground(playground), ExitStack() as stack:
         build_test_image(playground, Path(busybox))

@@ -38,7 +38,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
 @pytest.mark.parametrize(
     "fault", sampled_in_ci(EtcdNemesis.TOLERATED, "power_off_both_leaders", "cut_leader_from_etcd")
 )
-def test_writes_go_on_during_a_tolerated_fault(trio: Playground, tmp_path: Path, fault: str) -> None:
+def test_writes_continue_during_a_tolerated_fault(trio: Playground, tmp_path: Path, fault: str) -> None:
     """While etcd has a quorum that a manager reaches, writes succeed and are linearizable."""
     history = History()
     nemesis = EtcdNemesis(
@@ -80,7 +80,7 @@ def test_a_full_etcd_loses_nothing(trio: Playground, tmp_path: Path, fault: str)
 
 
 def test_a_leader_that_reaches_only_etcd_gives_way(trio: Playground) -> None:
-    """The majority of the managers accepts writes again, although the leader could go on renewing its lease."""
+    """The majority of the managers accepts writes again, although the leader could keep renewing its lease."""
     leader = trio.leader()
     first, second = (node for node in (1, 2, 3) if node != leader)
     trio.partition(f"{leader}|{first},{second}")

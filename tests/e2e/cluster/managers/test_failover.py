@@ -64,7 +64,7 @@ def rejecting(playground: Playground, follower: int, leader: int, rule: str) -> 
 
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
 def test_living_leader_behind_a_reject_rule_keeps_its_term(trio: Playground, rule: str) -> None:
-    """A follower that is refused suspects the leader, which goes on leading and accepting writes."""
+    """A follower that is refused suspects the leader, which keeps leading and accepting writes."""
     converged(trio)
     leader, term = trio.leader(), trio.info().raft_term
     follower = leader % 3 + 1

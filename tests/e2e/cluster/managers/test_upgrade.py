@@ -238,7 +238,7 @@ def release_tasks(playground: Playground) -> list[Task]:
 
 
 def finish_releases(playground: Playground) -> None:
-    """The releases are where the old version has left them, and can go on or back."""
+    """The releases are where the old version has left them, and can continue or back."""
     assert [versions(playground, name) for name in UNFINISHED_STACKS] == [[1, 2], [1, 2], [1, 1]]
     services = playground.services()
     assert all(has_fallback(services[f"{name}_web"]) for name in UNFINISHED_STACKS)

@@ -49,7 +49,7 @@ def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: 
     finally:
         os.kill(manager.pid, signal.SIGCONT)
     # The manager shows the last known state until the node reconnects.
-    wait_for(lambda: first.id not in {task.id for task in clean.running("alone_a")}, "the manager to hear of it", 30)
+    wait_for(lambda: first.id not in {task.id for task in clean.running("alone_a")}, "the manager to learn of it", 30)
     after = {task.slot: task for task in clean.wait_running("alone_a", 2)}
     assert after[second.slot].id == second.id
     replacement = after[first.slot]

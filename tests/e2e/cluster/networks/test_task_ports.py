@@ -50,7 +50,7 @@ services:
 
 
 def test_checks_find_the_server_and_notice_its_failure(clean: Playground) -> None:
-    """Any local address passes. After a restart of orchd, checks go on, and a failure is explained."""
+    """Any local address passes. After a restart of orchd, checks continue, and a failure is explained."""
     clean.deploy("checked", CHECKED)
     before = {task.id for task in clean.running()}
     assert len(before) == 5

@@ -86,7 +86,7 @@ def wait_until_writing(cluster: Playground) -> None:
 
 @pytest.mark.parametrize(("step", "victim"), list(product(STEPS, VICTIMS)))
 def test_an_interrupted_backup_does_no_harm(cluster: Playground, step: str, victim: str) -> None:
-    """The database goes on, the newest backup is whole, and the next one needs no manual repair."""
+    """The database continues, the newest backup is whole, and the next one needs no manual repair."""
     (task,) = cluster.wait_running("shop_db", 1)
     node = MANAGER if step == "state" else WORKER
     command = [str(ORCH), "--host", f"unix://{cluster.node.manager_socket}", "backup", "run"]

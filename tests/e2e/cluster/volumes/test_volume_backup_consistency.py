@@ -81,7 +81,7 @@ def test_backups_under_load_are_sound(shop: Playground) -> None:
 
 @pytest.mark.parametrize("shop", [sftp_target], indirect=True)
 def test_beyond_max_pause(shop: Playground, debian: Path) -> None:
-    """The backup fails, the same task goes on writing, and the advice to stop the stack works."""
+    """The backup fails, the same task keeps writing, and the advice to stop the stack works."""
     last_acknowledged(shop)
     root = root_of(shop)
     shop.deploy("shop", STACK.replace('"@yearly"', '{cron: "@yearly", max_pause: 20ms}') % (debian / "usr"))

@@ -136,7 +136,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Sho
 
 @pytest.mark.parametrize(("step", "victim"), CASES)
 def test_an_interrupted_copy_does_no_harm(shop: Shop, step: str, victim: str) -> None:
-    """The database goes on, the standby on record is on its node's disk, and the next copy needs no manual repair."""
+    """The database continues, the standby on record is on its node's disk, and the next copy needs no manual repair."""
     cluster = shop.cluster
     (task,) = cluster.wait_running("shop_db", 1)
     stopped = shop.stop_at(step, task.status.container.pid)

@@ -289,7 +289,7 @@ class LoseNode(Operation):
 
 @dataclass(frozen=True)
 class Partition(Operation):
-    """Cuts the node with the data off for a while. Its tasks go on, and clients on its side write."""
+    """Cuts the node with the data off for a while. Its tasks continue, and clients on its side write."""
 
     seconds: int
     meanwhile: Operation | None = None

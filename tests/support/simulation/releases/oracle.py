@@ -147,7 +147,7 @@ def _has_nowhere_to_run(story: Story) -> bool:
     """Returns whether the site has stopped for a release without a node, and has no stable revision to protect."""
     stops_first = story.shape.replicas == "global" or story.shape.order == "stop-first"
     if stops_first and story.shape.failure_action == "continue" and story.last.file.program == "unplaceable":
-        return True  # the file asks the update to go on after each deadline
+        return True  # the file asks the update to continue after each deadline
     is_unplaceable = any(step.file.program == "unplaceable" for step in story.recent)
     return stops_first and is_unplaceable and "succeeded" not in story.before.history.values()
 
@@ -237,7 +237,7 @@ def goes_as_far_as_asked(story: Story) -> Iterator[str]:
     if step.did(ops.DeployWorker) and len(story.recent) == 1 and story.steps[-2].did(ops.Pause):
         releases = {each.release for each in story.before.good_sites}
         if len(releases) > 1 and not story.did(ops.Scale) and story.runs(step.file):
-            yield "a paused update went on"
+            yield "a paused update continued"
 
 
 def statuses_agree(story: Story) -> Iterator[str]:

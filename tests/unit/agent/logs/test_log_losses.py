@@ -1,4 +1,4 @@
-"""A log gives up old lines rather than fill the disk, and its readers hear of the lines that they miss."""
+"""A log gives up old lines rather than fill the disk, and its readers learn of the lines that they miss."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ def test_an_outdated_session_is_replaced(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("turns", range(6))
 def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, turns: int) -> None:
-    """A manager leaves right after its demotion. The leader must hear of it, or `orch node rm` is refused."""
+    """A manager leaves right after its demotion. The leader must learn of it, or `orch node rm` is refused."""
 
     async def scenario() -> None:
         async with session(tmp_path) as (leader, client):

@@ -32,7 +32,7 @@ def test_a_team_mounts_only_its_directories(source: str) -> None:
 
 
 def test_an_unknown_team_has_no_directory() -> None:
-    """A node may hear of a task before its team. The administrators need no rule."""
+    """A node may learn of a task before its team. The administrators need no rule."""
     assert check_source("/srv", "", NodePolicy(), read_only=False).may_write
     with pytest.raises(BindRefused, match="for team shop"):
         check_source("/srv", "shop", NodePolicy(), read_only=True)

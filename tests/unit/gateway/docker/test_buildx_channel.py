@@ -102,7 +102,7 @@ def test_messages_and_statuses_arrive(server: Peer) -> None:
 
 @pytest.mark.slow
 def test_a_call_that_nobody_reads_holds_little_and_blocks_no_other(server: Peer, sent: list[int]) -> None:
-    """It goes on when it is read again."""
+    """It continues when it is read again."""
 
     async def scenario(channel: Channel) -> None:
         flood, echo = channel.call("/t/Flood", BytesMessage), channel.call("/t/Echo", BytesMessage)

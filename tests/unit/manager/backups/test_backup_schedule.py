@@ -23,7 +23,7 @@ def test_a_backup_is_overdue_at_twice_its_interval() -> None:
 
 
 def test_a_failover_makes_the_next_backup_due() -> None:
-    """Otherwise the latest one would have the data of the diverged copy. The schedule goes on afterwards."""
+    """Otherwise the latest one would have the data of the diverged copy. The schedule continues afterwards."""
     record = schedule.due_now(schedule.planned(BackupRecord(last={"time_unix_ms": DAY}), DAILY, DAY), DAY + HOUR)
     assert schedule.is_due(schedule.planned(record, DAILY, DAY + HOUR), DAY + HOUR)
     saved = SavedBackup(time_unix_ms=DAY + HOUR)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.guarantee("access rules fail closed")
 
 
 class GuardedEdge(Edge):
-    """It runs a task of the guarded service, and so hears of it even if it serves no routes."""
+    """It runs a task of the guarded service, and so learns of it even if it serves no routes."""
 
     def __init__(self) -> None:
         super().__init__()

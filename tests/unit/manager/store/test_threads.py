@@ -15,7 +15,7 @@ from support.simulation.memory_engine import MemoryEngine, SharedLog
 
 
 class Gate:
-    """Holds a thread until the event loop lets it go on."""
+    """Holds a thread until the event loop lets it continue."""
 
     def __init__(self) -> None:
         self._reached, self.opened = threading.Event(), threading.Event()
@@ -88,7 +88,7 @@ def test_an_owner_cannot_take_more_threads_by_cancelling() -> None:
 
 
 def test_a_write_does_not_time_out_while_its_thread_runs() -> None:
-    """Otherwise its caller would go on while the thread still uses the caller's data."""
+    """Otherwise its caller would continue while the thread still uses the caller's data."""
 
     async def scenario(store: Store) -> None:
         gate = Gate()

@@ -142,7 +142,7 @@ async def _await_report(backend: Backend, task: Task, condition: Callable[[Task]
     try:
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
             await wait_until(backend, task, condition)
-    except (TimeoutError, Unavailable):  # The node has acted, whether or not a manager has heard of it.
+    except (TimeoutError, Unavailable):  # The node has acted, whether or not a manager has been notified.
         return False
     return True
 
