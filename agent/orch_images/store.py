@@ -195,8 +195,8 @@ class ImageStore:
     def unique_bytes(self) -> Mapping[str, int]:
         """Returns the size of the layers that each image shares with no other, by ID."""
         images = self._read_table().images.values()
-        users = Counter(chain for entry in images for chain in entry.chain_ids)
-        sizes = self._layer_sizes(chain for chain, count in users.items() if count == 1)
+        references = Counter(chain for entry in images for chain in entry.chain_ids)
+        sizes = self._layer_sizes(chain for chain, count in references.items() if count == 1)
         return {entry.id: sum(sizes.get(chain, 0) for chain in entry.chain_ids) for entry in images}
 
     def step_layers(self) -> Mapping[str, int]:

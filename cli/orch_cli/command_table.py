@@ -228,9 +228,11 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "create": Subcommand("volume:CREATE", "Create a volume"),
             "export": Subcommand("volume_transfer:EXPORT", "Write a volume to a tar archive"),
             "import": Subcommand("volume_transfer:IMPORT", "Create or restore a volume from a tar archive"),
-            "move": Subcommand("volume_transfer:MOVE", "Move a volume and its users to another node"),
+            "move": Subcommand("volume_transfer:MOVE", "Move a volume, and the tasks that mount it, to another node"),
             "restore": Subcommand("volume_transfer:RESTORE", "Bring a volume back from a backup"),
-            "failover": Subcommand("volume_transfer:FAILOVER", "Switch a volume and its users to its standby"),
+            "failover": Subcommand(
+                "volume_transfer:FAILOVER", "Switch a volume, and the tasks that mount it, to its standby"
+            ),
             "inspect": Subcommand("inspect:VOLUME", "Show details of volumes"),
             "prune": Subcommand("volume:PRUNE", "Remove unused volumes and their data"),
             "ls": Subcommand("volume:LS", "List volumes", aliases=("list",)),

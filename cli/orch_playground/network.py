@@ -30,7 +30,9 @@ _DISABLE_BRIDGE_NETFILTER: Final = (
     "for f in /proc/sys/net/bridge/bridge-nf-call-*tables; do if [ -e $f ]; then echo 0 > $f; fi; done"
 )
 #: Records which playgrounds need IP forwarding, and the host's original setting.
-_FORWARD_USERS: Final = Path("/run/orch-playground-forwarding.json")
+_FORWARDING_STATE: Final = Path("/run/orch-playground-forwarding.json")
+#: The key in that file for the playgrounds that need forwarding. Playgrounds of earlier versions use it too.
+_PLAYGROUNDS_KEY: Final = "users"
 
 
 def overlapping_route(table: str, subnet: IPv4Network, own_link: str) -> str | None:
@@ -173,9 +175,9 @@ def remove(layout: Layout) -> None:
 @contextmanager
 def _forwarding_state() -> Iterator[TextIO]:
     while True:
-        with _FORWARD_USERS.open("a+", encoding="utf-8") as file:
+        with _FORWARDING_STATE.open("a+", encoding="utf-8") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
-            if _file_is_at(file, _FORWARD_USERS):
+            if _file_is_at(file, _FORWARDING_STATE):
                 file.seek(0)
                 yield file
                 return
@@ -194,22 +196,22 @@ def _read_state(file: TextIO) -> tuple[str, list[str]]:
     if not text:
         return _FORWARD.read_text(encoding="ascii").strip(), []
     content = json.loads(text)
-    return str(content["before"]), [str(user) for user in content["users"]]
+    return str(content["before"]), [str(each) for each in content[_PLAYGROUNDS_KEY]]
 
 
-def _write_state(file: TextIO, before: str, users: list[str]) -> None:
+def _write_state(file: TextIO, before: str, playgrounds: list[str]) -> None:
     file.seek(0)
     file.truncate()
-    if users:
-        json.dump({"before": before, "users": users}, file)
+    if playgrounds:
+        json.dump({"before": before, _PLAYGROUNDS_KEY: playgrounds}, file)
     else:
-        _FORWARD_USERS.unlink()
+        _FORWARDING_STATE.unlink()
 
 
 def _claim_forwarding(layout: Layout) -> None:
     with _forwarding_state() as file:
-        before, users = _read_state(file)
-        _write_state(file, before, sorted({*users, layout.name}))
+        before, playgrounds = _read_state(file)
+        _write_state(file, before, sorted({*playgrounds, layout.name}))
         if before == "0":
             # The host did not forward before, and must not become a router for its other networks.
             tools.run("nft", "-f", "-", stdin=_forward_rules(layout))
@@ -217,12 +219,12 @@ def _claim_forwarding(layout: Layout) -> None:
 
 
 def _release_forwarding(name: str) -> None:
-    if not _FORWARD_USERS.exists():
+    if not _FORWARDING_STATE.exists():
         return
     with _forwarding_state() as file:
-        before, users = _read_state(file)
-        existed = name in users
-        users = [user for user in users if user != name]
-        _write_state(file, before, users)
-        if existed and not users:
+        before, playgrounds = _read_state(file)
+        existed = name in playgrounds
+        playgrounds = [each for each in playgrounds if each != name]
+        _write_state(file, before, playgrounds)
+        if existed and not playgrounds:
             _FORWARD.write_text(before, encoding="ascii")

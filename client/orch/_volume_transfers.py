@@ -76,7 +76,7 @@ async def results(
                         done.append(output.transferred)  # noqa: PERF401 -- the results must outlast an error
         except _Interrupted as error:
             if done and not is_drain:
-                text = f"the data is on {done[0].target}, but the wait for its users was interrupted"
+                text = f"the data is on {done[0].target}, but the wait for the tasks that mount it was interrupted"
                 connection.on_notice(Notice(f"{text}; they start automatically", is_warning=True))
                 return
             if is_repeatable:

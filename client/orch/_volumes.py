@@ -38,7 +38,7 @@ from orch_rpc.errors import (
 from orch_support.text import first_few
 
 #: The maximum number of tasks listed when a volume is in use.
-_USERS_SHOWN: Final = 3
+_TASKS_SHOWN: Final = 3
 _LIST_ADVICE: Final = "`orch volume ls` lists the volumes"
 
 
@@ -140,7 +140,8 @@ class Volumes:
     ) -> builtins.list[str]:
         """Deletes a volume and its data from one node, or from all nodes unless a task on any of them uses it.
 
-        If the volume is lost, it only gives that data up, so that its users start without it. Other copies stay.
+        If the volume is lost, it only gives that data up, so that its tasks start without it. Other
+        copies stay.
 
         Args:
             name: the volume.
@@ -246,12 +247,14 @@ class Volumes:
     async def move(
         self, name: str, node: str, *, source: str = "", force: bool = False, on_progress: OnProgress = None
     ) -> builtins.list[calls.TransferredVolume]:
-        """Stops a volume's users, copies it to another node, and waits until they run there. The old copy stays.
+        """Stops the tasks that mount a volume, copies it to another node, and waits until they run there.
 
-        It is repeated after an election. If it fails or is cancelled, the users start again automatically.
+        The old copy stays.
+
+        It is repeated after an election. If it fails or is cancelled, the tasks start again automatically.
 
         Args:
-            name: the volume. The other volumes of its users move with it.
+            name: the volume. The other volumes of the tasks that mount it move with it.
             node: the node to move it to.
             source: the node whose copy to move. Required if there are several.
             force: replace data that the volume has on `node`. A stale copy is replaced without it, and a
@@ -263,7 +266,7 @@ class Volumes:
 
         Raises:
             NotFound: no node has it.
-            FailedPrecondition: its users cannot run on the node, or it has several copies.
+            FailedPrecondition: the tasks that mount it cannot run on the node, or it has several copies.
             ResourceExhausted: the node lacks disk space.
             Unavailable: a node is unreachable, or the move was interrupted.
         """
@@ -273,13 +276,15 @@ class Volumes:
     async def restore(
         self, name: str, *, at: int = 0, new_name: str = "", node: str = "", on_progress: OnProgress = None
     ) -> builtins.list[calls.TransferredVolume]:
-        """Brings a volume back from the backup target, and restarts its users. The data that it replaces is kept.
+        """Brings a volume back from the backup target, and restarts the tasks that mount it.
+
+        The data that it replaces is kept.
 
         Args:
             name: the volume. Those that were saved together with it are restored too, from the same moment.
             at: use the newest backup that is not later than this second, in Unix milliseconds. 0: the newest of all.
             new_name: fill a new volume with this name, and change no other.
-            node: where to put the data. The default is the volume's node if that is up, or one that suits its users.
+            node: where to put the data. The default is the volume's node if that is up, or one that suits its tasks.
             on_progress: receives the progress.
 
         Returns:
@@ -288,7 +293,7 @@ class Volumes:
         Raises:
             NotFound: there is no such backup.
             AlreadyExists: `new_name` is taken.
-            FailedPrecondition: the backup cannot be read, or no node suits the volume's users.
+            FailedPrecondition: the backup cannot be read, or no node suits the tasks that mount the volume.
             ResourceExhausted: the node lacks disk space.
             Unavailable: the restore was interrupted.
         """
@@ -307,7 +312,9 @@ class Volumes:
     async def fail_over(
         self, name: str, *, snapshot_id: str = "", force: bool = False, on_progress: OnProgress = None
     ) -> builtins.list[calls.TransferredVolume]:
-        """Switches a volume and its users to its standby. If its node answers, this is a move, and loses nothing.
+        """Switches a volume, and the tasks that mount it, to its standby.
+
+        If its node answers, this is a move, and loses nothing.
 
         Otherwise the writes after the standby's snapshot will be missing, which needs `snapshot_id` or `force`.
 
@@ -376,6 +383,6 @@ def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
 def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
     if any(copy.is_held for copy in copies):
         raise FailedPrecondition(what, "it is being moved or restored", "try again when that has finished")
-    if users := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
-        why = f"it is used by {first_few(users, _USERS_SHOWN)}"
+    if tasks := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
+        why = f"it is used by {first_few(tasks, _TASKS_SHOWN)}"
         raise FailedPrecondition(what, why, "remove the container or service first, or scale it to 0")

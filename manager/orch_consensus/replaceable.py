@@ -20,7 +20,7 @@ from orch_consensus.quorum import Quorum
 
 
 class ReplaceableEngine:
-    """A `ConsensusEngine` that can be replaced. Its users see the replacement as an election."""
+    """A `ConsensusEngine` that can be replaced. Its callers see the replacement as an election."""
 
     def __init__(self, engine: ConsensusEngine) -> None:
         self.current = engine

@@ -34,7 +34,7 @@ class BackupPolicy(_message.Message):
     """As in ScheduleConfig."""
     time_zone: _builtins.str
     max_pause_ms: _builtins.int
-    """The longest time for which the volume's users are frozen. 0: the default."""
+    """The longest time for which the tasks that mount the volume are frozen. 0: the default."""
     @_builtins.property
     def keep(self) -> Global___Retention:
         """Unset: the default."""
@@ -294,7 +294,7 @@ class SavedBackup(_message.Message):
     size_bytes: _builtins.int
     """The apparent size of the files."""
     pause_ms: _builtins.int
-    """How long the volume's users were frozen."""
+    """How long the tasks that mount the volume were frozen."""
     team: _builtins.str
     """The team that owned the volume. Empty for the administrators."""
     @_builtins.property

@@ -1752,7 +1752,7 @@ class NodeRemovalPlan(_message.Message):
 
     @_builtins.property
     def lost_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes whose users would wait for a restore."""
+        """The volumes whose tasks would wait for a restore."""
 
     def __init__(
         self,
@@ -3100,7 +3100,7 @@ class ClusterInfoResponse(_message.Message):
     def faulted_networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
     @_builtins.property
     def volumes_without_usable_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes among unusable_copies that have no copy which their users could mount."""
+        """The volumes among unusable_copies that have no copy which their tasks could mount."""
 
     @_builtins.property
     def troubled_backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.BackupRecord]:
@@ -3112,7 +3112,7 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def leased_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first volumes whose users need a leader to answer."""
+        """The first volumes whose tasks need a leader to answer."""
 
     @_builtins.property
     def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
@@ -3770,7 +3770,7 @@ class VolumeTransfer(_message.Message):
         """The archive follows in data frames, after `ready`."""
         KIND_MOVE: VolumeTransfer._Kind.ValueType  # 3
         KIND_EVACUATE: VolumeTransfer._Kind.ValueType  # 4
-        """Moves all volumes off `source`, each to a node that suits its users."""
+        """Moves all volumes off `source`, each to a node that suits the tasks that mount it."""
         KIND_RESTORE: VolumeTransfer._Kind.ValueType  # 5
         """Like an import, from the backup target."""
         KIND_FAILOVER: VolumeTransfer._Kind.ValueType  # 6
@@ -3784,7 +3784,7 @@ class VolumeTransfer(_message.Message):
     """The archive follows in data frames, after `ready`."""
     KIND_MOVE: VolumeTransfer.Kind.ValueType  # 3
     KIND_EVACUATE: VolumeTransfer.Kind.ValueType  # 4
-    """Moves all volumes off `source`, each to a node that suits its users."""
+    """Moves all volumes off `source`, each to a node that suits the tasks that mount it."""
     KIND_RESTORE: VolumeTransfer.Kind.ValueType  # 5
     """Like an import, from the backup target."""
     KIND_FAILOVER: VolumeTransfer.Kind.ValueType  # 6

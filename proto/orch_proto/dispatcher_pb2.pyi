@@ -474,11 +474,11 @@ class LeaseRequest(_message.Message):
     """The daemon is about to exit and leave its tasks running, so it wants no leases."""
     @_builtins.property
     def marked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes whose users the node fences."""
+        """The volumes whose tasks the node fences."""
 
     @_builtins.property
     def fenced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Those of them whose running users all have their fence."""
+        """Those of them whose running tasks all have their fence."""
 
     def __init__(
         self,
@@ -958,7 +958,7 @@ class LeaseAnswer(_message.Message):
 
     @_builtins.property
     def replaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The node's copies are out of use. It removes their marks once their users have stopped."""
+        """The node's copies are out of use. It removes their marks once their tasks have stopped."""
 
     def __init__(
         self,

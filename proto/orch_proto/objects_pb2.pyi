@@ -2640,7 +2640,7 @@ class VolumeCopy(_message.Message):
     is_subvolume: _builtins.bool
     """Its data is a btrfs subvolume in its node's pool."""
     is_leased: _builtins.bool
-    """Its node lets its users answer only while the leader renews their lease."""
+    """Its node lets the tasks that mount it answer only while the leader renews their lease."""
     is_unconfirmed: _builtins.bool
     """It is on record only because its node has listed it, and a compromised node can list any name. So that node gets
     no password or data for it until a task starts there, or a person names the node.

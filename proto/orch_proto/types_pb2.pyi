@@ -95,11 +95,11 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     VOLUME_COPY_STATE_STALE: _VolumeCopyState.ValueType  # 3
     """Another copy has received all its data. No task mounts it."""
     VOLUME_COPY_STATE_ORPHANED: _VolumeCopyState.ValueType  # 4
-    """A forced drain has let its users start elsewhere without it."""
+    """A forced drain has let the volume's tasks start elsewhere without it."""
     VOLUME_COPY_STATE_DIVERGED: _VolumeCopyState.ValueType  # 5
     """It was replaced while it may have had newer writes. No task mounts it."""
     VOLUME_COPY_STATE_LOST: _VolumeCopyState.ValueType  # 6
-    """Its node was removed. Its users wait until the volume is restored or removed."""
+    """Its node was removed. The tasks that mount it wait until the volume is restored or removed."""
 
 class VolumeCopyState(_VolumeCopyState, metaclass=_VolumeCopyStateEnumTypeWrapper): ...
 
@@ -111,11 +111,11 @@ VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
 VOLUME_COPY_STATE_STALE: VolumeCopyState.ValueType  # 3
 """Another copy has received all its data. No task mounts it."""
 VOLUME_COPY_STATE_ORPHANED: VolumeCopyState.ValueType  # 4
-"""A forced drain has let its users start elsewhere without it."""
+"""A forced drain has let the volume's tasks start elsewhere without it."""
 VOLUME_COPY_STATE_DIVERGED: VolumeCopyState.ValueType  # 5
 """It was replaced while it may have had newer writes. No task mounts it."""
 VOLUME_COPY_STATE_LOST: VolumeCopyState.ValueType  # 6
-"""Its node was removed. Its users wait until the volume is restored or removed."""
+"""Its node was removed. The tasks that mount it wait until the volume is restored or removed."""
 Global___VolumeCopyState: _TypeAlias = VolumeCopyState  # noqa: Y015
 
 class _TaskState:

@@ -59,7 +59,7 @@ class ContainerRoot:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Held by a copy into a standalone container, so that the next one sees how much room is left.
     copy_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    users: int = 0
+    references: int = 0
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
 
 
@@ -83,19 +83,19 @@ class ContainerRoots:
         key = container_key(task)
         await _wait_while(lambda: key not in self._roots and self._is_busy(key))
         root = self._roots.setdefault(key, ContainerRoot(self._task(task_id)))  # It may have been removed meanwhile.
-        if not root.users:
+        if not root.references:
             root.cleanup.enter_context(self._context.open_layers.hold(key))
             runs = self._runs(key)
             root.run = runs[0] if runs else None
-        root.users += 1
+        root.references += 1
         try:
             if root.directory < 0:
                 async with root.lock:
                     await self._mount(root)
             yield root
         finally:
-            root.users -= 1
-            if not root.users:
+            root.references -= 1
+            if not root.references:
                 del self._roots[key]
                 await root.cleanup.aclose()
 

@@ -17,23 +17,23 @@ _MASK = inotify.IN_MODIFY | inotify.IN_CREATE | inotify.IN_MOVED_TO | inotify.IN
 
 
 class LogWatcher:
-    """Shares one inotify instance among all followers, because a user has few. It is open while it has users."""
+    """Shares one inotify instance among all followers, because a user has few. It is open while there are followers."""
 
     def __init__(self) -> None:
         self._fd = -1
-        self._users = 0
+        self._followers = 0
         self._changes: dict[int, asyncio.Future[bool]] = {}
         self._has_warned = False
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """Must be entered for as long as `next_change` is used."""
-        self._users += 1
+        self._followers += 1
         try:
             yield
         finally:
-            self._users -= 1
-            if not self._users and self._fd >= 0:
+            self._followers -= 1
+            if not self._followers and self._fd >= 0:
                 asyncio.get_running_loop().remove_reader(self._fd)
                 asyncio.get_running_loop().run_in_executor(None, os.close, self._fd)  # takes milliseconds
                 self._fd = -1

@@ -38,7 +38,7 @@ class DiskMeter:
             self._snapshots,
             self._volumes,
             images_in_use=self._in_use.images(),
-            volumes_in_use={volume.name for volume in self._volumes.list() if self._in_use.volume_users(volume.name)},
+            volumes_in_use={volume.name for volume in self._volumes.list() if self._in_use.used_by(volume.name)},
             running=self._in_use.containers(),
         )
         logs = {path.name: files.tree_bytes(path) for path in _entries(self._state_dir / "logs") if path.is_dir()}

@@ -70,10 +70,10 @@ class VolumeCalls:
         """Removes the selected volumes that nothing uses."""
         pruned = calls.VolumePruneResult()
         for volume in self._store.list():
-            if _is_prunable(volume, call) and not self._in_use.volume_users(volume.name):
+            if _is_prunable(volume, call) and not self._in_use.used_by(volume.name):
                 size_bytes = tree_bytes(Path(volume.path))
                 with suppress(VolumeInUse, VolumeNotFound):
-                    self._store.remove(volume.name, users=self._in_use.volume_users)
+                    self._store.remove(volume.name, mounting_tasks=self._in_use.used_by)
                     pruned.deleted.append(volume.name)
                     pruned.freed_bytes += size_bytes
         self._store.on_event("prune", "", {"reclaimed": str(pruned.freed_bytes)})
@@ -82,7 +82,7 @@ class VolumeCalls:
     def _remove(self, call: calls.VolumeRemoveCall) -> None:
         """Removes a volume that nothing uses."""
         self._check_owner(call)
-        self._store.remove(call.name, users=self._in_use.volume_users, even_if_kept=call.names_copy)
+        self._store.remove(call.name, mounting_tasks=self._in_use.used_by, even_if_kept=call.names_copy)
         if call.is_local:  # no manager knows of this removal yet
             self._store.note_removal(call.name)
 
@@ -104,7 +104,7 @@ class VolumeCalls:
             damage=volume.damage,
             node_id=self._node().id,
             node_hostname=self._node().hostname,
-            used_by=self._in_use.volume_users(volume.name),
+            used_by=self._in_use.used_by(volume.name),
             is_empty=self._store.is_empty(volume.name),
             stale_below=self._store.stale_below(volume.name),
             is_kept=self._store.is_kept(volume.name),

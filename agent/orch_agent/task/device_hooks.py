@@ -24,7 +24,7 @@ class DeviceHooks:
     Args:
         task_id: the task's ID.
         bundle: its directory.
-        turn: shared by the node's tasks, so that none gets a device before the last user's hooks have ended.
+        turn: shared by the node's tasks, so that none gets a device before the previous task's hooks have ended.
     """
 
     def __init__(self, task_id: str, bundle: Path, turn: asyncio.Lock) -> None:

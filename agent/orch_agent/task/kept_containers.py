@@ -79,7 +79,7 @@ class KeptContainers:
                 write_file(self._root / key, msgspec.json.encode(container))
                 self._on_disk[key] = container
 
-    def users(self, volume: str) -> dict[str, str]:
+    def mounting_containers(self, volume: str) -> dict[str, str]:
         """Returns the containers that have a volume, as their recorded names by key."""
         return {key: each.name for key, each in list(self.records.items()) if volume in each.volumes}
 
@@ -127,7 +127,7 @@ class KeptContainers:
         await self.acquire(key, "")
         await self.open_layers.wait(key)
         with FaultBoundary(key):
-            # Otherwise the container would count as a user of the anonymous volumes that go with it.
+            # Otherwise the container would count as mounting the anonymous volumes that go with it.
             kept = self.records[key] = replace(self.records[key], volumes=[])
             await run_for_client(f"container {kept.name}", partial(delete, key, kept))
             del self.records[key]

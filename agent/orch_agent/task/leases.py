@@ -1,4 +1,4 @@
-"""The node's side of leases: it marks volumes, fences their users, and asks the leader for renewals (decision 108).
+"""The node's side of leases: it marks volumes, fences their tasks, and asks the leader for renewals (decision 108).
 
 A session has at most one unanswered request, and the next one describes the node after that answer. So the leader never
 takes a report of a fence for current after it has allowed the node to lift that fence.
@@ -35,7 +35,7 @@ log = loggers.get("leases")
 _CALL_TIMEOUT_S: Final = 5.0
 
 
-class User(Protocol):
+class LeasedTask(Protocol):
     """What a lease needs of a task's controller."""
 
     tracker: StatusTracker
@@ -60,12 +60,12 @@ class NodeLeases:
     """The leases of this node's volumes.
 
     Args:
-        marks: a directory with an empty file for each volume whose users must be fenced. It survives a reboot.
+        marks: a directory with an empty file for each volume whose tasks must be fenced. It survives a reboot.
         saved: the file for the ends of the leases.
         network: the link to the network process.
-        users: returns the controllers of all tasks.
+        controllers: returns the controllers of all tasks.
         named_volumes: returns the volumes that a task mounts.
-        adopted: waits until `users` includes the tasks of the previous daemon.
+        adopted: waits until `controllers` includes the tasks of the previous daemon.
     """
 
     def __init__(
@@ -74,21 +74,21 @@ class NodeLeases:
         saved: Path,
         network: PacketLink,
         *,
-        users: Callable[[], Iterable[User]],
+        controllers: Callable[[], Iterable[LeasedTask]],
         named_volumes: Callable[[Task], frozenset[str]],
         adopted: Callable[[], Awaitable[object]],
     ) -> None:
         self._marks = marks
         self._saved = saved
         self._network = network
-        self._users = users
+        self._controllers = controllers
         self._named_volumes = named_volumes
         self._adopted = adopted
         self._on_disk = {path.name for path in marks.glob("*") if VOLUME_NAME.match(path.name)}
         known = self._read_saved() if self._on_disk else {}
         #: The end of each marked volume's lease. A volume that is only in `_on_disk` is having its fences lifted.
         self._until_ms = {volume: known.get(volume, 0) for volume in self._on_disk}
-        #: The volumes whose users are all fenced. `fence_before_start` keeps that true.
+        #: The volumes whose tasks are all fenced. `fence_before_start` keeps that true.
         self._fenced: set[str] = set()
         self._expired: set[str] = set()
         self._interval_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
@@ -133,10 +133,12 @@ class NodeLeases:
         self._interval_s = answer.duration_ms / defaults.LEASE_RENEWALS / 1000
         for volume in filter(VOLUME_NAME.match, answer.renewed):
             self._until_ms[volume] = sent_ms + answer.duration_ms
-        # The users of a replaced copy stay fenced until they have stopped.
+        # The tasks that mount a replaced copy stay fenced until they have stopped.
         unused = set(answer.replaced)
         if unused:
-            unused -= self._volumes_of([user for user in self._users() if user.has_network], unused)
+            unused -= self._volumes_of(
+                [controller for controller in self._controllers() if controller.has_network], unused
+            )
         for volume in (*answer.lifted, *unused):
             self._until_ms.pop(volume, None)
             self._fenced.discard(volume)
@@ -171,8 +173,8 @@ class NodeLeases:
             wait_s = min([2 * self._interval_s, *(each for each in left_s if each > 0)])
             await wait_for_event(self._changed, wait_s if self._on_disk or self._until_ms else None)
 
-    async def fence_before_start(self, user: User) -> None:
-        """Fences a task that is about to start, if it needs that. A later mark finds it among the users.
+    async def fence_before_start(self, controller: LeasedTask) -> None:
+        """Fences a task that is about to start, if it needs that. A later mark finds it among the controllers.
 
         Raises:
             TaskFailure: it cannot be fenced.
@@ -181,7 +183,7 @@ class NodeLeases:
             return
         async with self._lock:
             namespaces = self._namespaces()
-            main_id = next((key for key, members in namespaces.items() if user in members), None)
+            main_id = next((key for key, members in namespaces.items() if controller in members), None)
             if main_id is None or not self._volumes_of(namespaces[main_id], self._until_ms):
                 return
             members = namespaces[main_id]
@@ -216,7 +218,7 @@ class NodeLeases:
                 return
             self._fenced |= (marked - failed) & self._until_ms.keys()
 
-    async def _try_fence(self, main_id: str, members: Collection[User]) -> bool:
+    async def _try_fence(self, main_id: str, members: Collection[LeasedTask]) -> bool:
         if any(each.task.spec.container.namespaces.network == "host" for each in members):
             return not self._volumes_of(members, self._until_ms)
         try:
@@ -226,7 +228,7 @@ class NodeLeases:
             return False
         return not self._bypass(members)
 
-    async def _set_fence(self, main_id: str, members: Collection[User]) -> None:
+    async def _set_fence(self, main_id: str, members: Collection[LeasedTask]) -> None:
         """Gives a namespace the earliest end of its volumes' leases. Without such a volume, it lifts the fence."""
         ends = {volume: self._until_ms[volume] for volume in self._volumes_of(members, self._until_ms)}
         fields = {"task_id": main_id, "until_ms": min(ends.values(), default=None)}
@@ -235,23 +237,25 @@ class NodeLeases:
         for member in members:
             member.tracker.record_fence(min(ended, default=""))
 
-    def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[User]]:
-        """Returns the `_namespaces` that have a user of these volumes."""
-        return {main_id: users for main_id, users in self._namespaces().items() if self._volumes_of(users, volumes)}
+    def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[LeasedTask]]:
+        """Returns the `_namespaces` that have a task which mounts one of these volumes."""
+        return {
+            main_id: members for main_id, members in self._namespaces().items() if self._volumes_of(members, volumes)
+        }
 
-    def _namespaces(self) -> dict[str, list[User]]:
+    def _namespaces(self) -> dict[str, list[LeasedTask]]:
         """Returns all tasks in each network namespace, by the ID of its main task."""
         members = defaultdict(list)
-        targets = {user.task.id: user.task.target_task_id for user in self._users()}
-        for user in self._users():
-            if user.has_network:
-                members[_main_task_id(user.task.id, targets)].append(user)
+        targets = {controller.task.id: controller.task.target_task_id for controller in self._controllers()}
+        for controller in self._controllers():
+            if controller.has_network:
+                members[_main_task_id(controller.task.id, targets)].append(controller)
         return members
 
-    def _volumes_of(self, members: Collection[User], volumes: Collection[str]) -> set[str]:
+    def _volumes_of(self, members: Collection[LeasedTask], volumes: Collection[str]) -> set[str]:
         return {volume for member in members for volume in self._named_volumes(member.task) if volume in volumes}
 
-    def _bypass(self, members: Collection[User]) -> str:
+    def _bypass(self, members: Collection[LeasedTask]) -> str:
         if not self._volumes_of(members, self._until_ms):
             return ""
         for member in members:
@@ -263,7 +267,7 @@ class NodeLeases:
     def _log_expiry(self) -> None:
         expired = {volume for volume, until_ms in self._until_ms.items() if until_ms <= boot_time_ms()}
         for volume in expired - self._expired:
-            log.warning("lease.ended", volume=volume, effect="its users cannot answer until a leader renews the lease")
+            log.warning("lease.ended", volume=volume, effect="its tasks cannot answer until a leader renews the lease")
         for volume in (self._expired - expired) & self._until_ms.keys():
             log.info("lease.resumed", volume=volume)
         self._expired = expired

@@ -35,7 +35,7 @@ class TaskStorage:
         node: returns this node.
         assigned: returns the current assignments.
         snapshots, volumes, containers, mount_points, logs: the node's stores.
-        volume_users: returns the tasks and containers that use a volume.
+        mounting_tasks: returns the tasks and containers that use a volume.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class TaskStorage:
         volumes: VolumeStore,
         containers: KeptContainers,
         mount_points: MountPoints,
-        volume_users: Callable[[str], list[str]],
+        mounting_tasks: Callable[[str], list[str]],
         logs: LogStore,
     ) -> None:
         self._node = node
@@ -56,7 +56,7 @@ class TaskStorage:
         self.volumes = volumes
         self.containers = containers
         self._mount_points = mount_points
-        self._volume_users = volume_users
+        self._mounting_tasks = mounting_tasks
         self.logs = logs
 
     def writable_layer(self, task: objects.Task) -> Path:
@@ -83,7 +83,7 @@ class TaskStorage:
         if not is_standalone(task):
             self.snapshots.remove(task.id)
             # A container may have them through --volumes-from.
-            self._remove_anonymous_volumes(task.id, lambda volume: list(self.containers.users(volume)))
+            self._remove_anonymous_volumes(task.id, lambda volume: list(self.containers.mounting_containers(volume)))
 
     def retain_containers(self, local: Iterable[objects.Task], group: TaskGroup) -> None:
         """Starts removing the standalone containers that have neither an assigned task nor one among `local`."""
@@ -115,9 +115,9 @@ class TaskStorage:
         self.snapshots.remove(key)
         self.logs.remove(key)
         if container.auto_remove:
-            self._remove_anonymous_volumes(key, self._volume_users)
+            self._remove_anonymous_volumes(key, self._mounting_tasks)
 
-    def _remove_anonymous_volumes(self, key: str, users: Callable[[str], list[str]]) -> None:
+    def _remove_anonymous_volumes(self, key: str, mounting_tasks: Callable[[str], list[str]]) -> None:
         for name in self.volumes.names(anonymous_prefix(key)):
             with contextlib.suppress(VolumeNotFound, VolumeInUse):
-                self.volumes.remove(name, users=users)
+                self.volumes.remove(name, mounting_tasks=mounting_tasks)

@@ -1,8 +1,8 @@
 """Mounts file systems for tasks on first use, and unmounts them when the last task releases them.
 
-Each has a directory ``KEY`` with the mount point ``KEY/data`` and one file ``KEY/users/TASK`` per user, so the state
-survives a restart of the agent. They live outside the volume store and are never removed recursively, so nothing here
-can delete remote data. Only `mount_helper` processes access a mounted file system.
+Each has a directory ``KEY`` with the mount point ``KEY/data`` and one file ``KEY/users/TASK`` per task that mounts it,
+so the state survives a restart of the agent. They live outside the volume store and are never removed recursively, so
+nothing here can delete remote data. Only `mount_helper` processes access a mounted file system.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from orch_support import loggers
 
 log = loggers.get("volumes")
 _IMAGE_PREFIX: Final = "image-"
+#: The directory with a file for each task. It keeps this name because the agents of earlier versions have written it.
+_TASK_FILES: Final = "users"
 _KILL_WAIT_S: Final = 1.0
 
 
@@ -101,11 +103,11 @@ class MountPoints:
     async def release(self, has_ended: Callable[[str], bool]) -> None:
         """Releases the mounts of tasks for which `has_ended` is true, and unmounts unused ones. Failures are logged."""
         for directory in list(self._root.iterdir()):
-            for user in _users(directory):
-                if has_ended(user.name):
-                    user.unlink()
+            for task_file in _task_files(directory):
+                if has_ended(task_file.name):
+                    task_file.unlink()
             # If an unused mount is locked, it is already being removed.
-            if not _users(directory) and not self._lock(directory.name).locked():
+            if not _task_files(directory) and not self._lock(directory.name).locked():
                 try:
                     await self._remove(directory)
                 except (VolumeError, OSError) as error:
@@ -115,10 +117,10 @@ class MountPoints:
         return self._locks.setdefault(key, asyncio.Lock())
 
     async def _acquire(self, task_id: str, key: str, operation: mount_helper.Operation) -> Path:
-        users = self._root / key / "users"
+        task_files = self._root / key / _TASK_FILES
         point = self._root / key / "data"
-        users.mkdir(parents=True, exist_ok=True)
-        (users / task_id).touch()
+        task_files.mkdir(parents=True, exist_ok=True)
+        (task_files / task_id).touch()
         async with self._lock(key):
             if not await asyncio.to_thread(_mount_count, point):
                 point.mkdir(exist_ok=True)
@@ -131,14 +133,14 @@ class MountPoints:
             # A helper left over from a killed agent may have mounted it a second time.
             for _ in range(await asyncio.to_thread(_mount_count, point)):
                 await _run_helper(point, mount_helper.Unmount(), self._timeout_s)
-            if not _users(directory):
-                for empty in (point, directory / "users", directory):
+            if not _task_files(directory):
+                for empty in (point, directory / _TASK_FILES, directory):
                     with contextlib.suppress(FileNotFoundError):
                         empty.rmdir()
 
 
-def _users(directory: Path) -> list[Path]:
-    return list((directory / "users").glob("*"))
+def _task_files(directory: Path) -> list[Path]:
+    return list((directory / _TASK_FILES).glob("*"))
 
 
 def _mount_count(point: Path) -> int:

@@ -24,12 +24,12 @@ _LONGEST_WAIT_S: Final = 1.0
 
 
 class PoolMonitor:
-    """Watches the pool of a `VolumeStore`. `users` returns the tasks that mount a volume, in any thread."""
+    """Watches the pool of a `VolumeStore`. `mounting_tasks` returns the tasks that mount a volume, in any thread."""
 
-    def __init__(self, store: VolumeStore, users: Callable[[str], Sequence[str]]) -> None:
+    def __init__(self, store: VolumeStore, mounting_tasks: Callable[[str], Sequence[str]]) -> None:
         self._store = store
         self._pool = store.pool
-        self._users = users
+        self._mounting_tasks = mounting_tasks
         #: See `NodeDescription.btrfs_problem`.
         self.problem = self._pool.problem()
 
@@ -101,7 +101,7 @@ class PoolMonitor:
         """
         for volume in self._pool.volumes_with_snapshots():
             is_replaced = self._store.is_kept(volume) or self._store.stale_below(volume)
-            if is_replaced or not self._users(volume):
+            if is_replaced or not self._mounting_tasks(volume):
                 continue
             before = self._pool.snapshots(volume)
             for snapshot_id in before:

@@ -63,7 +63,7 @@ class Replacer:
                 if not self._is_swapped(each):
                     self._swap(each)
         except OSError:
-            # The users are about to start again, so it would be too late to finish this afterwards.
+            # The tasks are about to start again, so it would be too late to finish this afterwards.
             for each in filter(self._is_swapped, replacements):
                 self._swap(each)
             remove_file(self._journal)

@@ -246,13 +246,13 @@ class VolumeStore:
         return tuple(found)
 
     def remove(
-        self, name: str, *, users: Callable[[str], Sequence[str]] | None = None, even_if_kept: bool = False
+        self, name: str, *, mounting_tasks: Callable[[str], Sequence[str]] | None = None, even_if_kept: bool = False
     ) -> None:
         """Removes a volume and its data.
 
         Args:
             name: the volume's name.
-            users: returns the tasks that mount a volume. Omit it if the volume's only task has finished.
+            mounting_tasks: returns the tasks that mount a volume. Omit it if the volume's only task has finished.
             even_if_kept: the user has named this copy.
 
         Raises:
@@ -264,9 +264,12 @@ class VolumeStore:
         # `ensure` takes the same lock, so a task that this check misses gets a new volume.
         with files.locked(self._root / ".lock"):
             labels = self._read(name, directory).labels
-            using = users(name) if users is not None else ()
+            using = mounting_tasks(name) if mounting_tasks is not None else ()
             if using:
-                raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}", "remove its users first")
+                raise VolumeInUse(
+                    f"volume {name} is in use by {', '.join(using)}",
+                    "first remove the services and containers that mount it",
+                )
             if self.is_kept(name) and not even_if_kept:
                 raise VolumeInUse(
                     f"this copy of volume {name} may have data that no other has",
@@ -330,7 +333,7 @@ class VolumeStore:
             raise
         return link
 
-    def commit(self, group: Sequence[StagedData], *, users: Callable[[str], Sequence[str]]) -> None:
+    def commit(self, group: Sequence[StagedData], *, mounting_tasks: Callable[[str], Sequence[str]]) -> None:
         """Makes staged and synced data that of its volumes: of all or of none, even after a crash.
 
         Raises:
@@ -338,17 +341,17 @@ class VolumeStore:
             VolumeError: it has files that may not be replaced, or cannot be kept.
         """
         with files.locked(self._root / ".lock"):
-            replacements = [self._prepare_commit(staged, users(staged.name)) for staged in group]
+            replacements = [self._prepare_commit(staged, mounting_tasks(staged.name)) for staged in group]
             created = [staged for staged in group if not self._directory(staged.name).exists()]
             self._replacer.replace(replacements)
             for staged in created:
                 (self._root / _REMOVED / staged.name).unlink(missing_ok=True)
                 self.on_event("create", staged.name, staged.labels)
 
-    def _prepare_commit(self, staged: StagedData, users: Sequence[str]) -> Replacement:
+    def _prepare_commit(self, staged: StagedData, mounting_tasks: Sequence[str]) -> Replacement:
         name, directory, staging = staged.name, self._directory(staged.name), staged.path.parent
-        if users:
-            raise VolumeInUse(f"volume {name} is mounted by {', '.join(users)}", "try again")
+        if mounting_tasks:
+            raise VolumeInUse(f"volume {name} is mounted by {', '.join(mounting_tasks)}", "try again")
         if not staged.replace and not self.is_empty(name):
             raise VolumeError(f"volume {name} is not empty", "to replace its data, add --force")
         keep_as = "" if self.is_empty(name) else staged.keep_as

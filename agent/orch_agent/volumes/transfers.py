@@ -64,13 +64,15 @@ class VolumeTransfers:
 
     Args:
         volumes: the node's volumes.
-        users: returns the tasks that mount a volume.
+        mounting_tasks: returns the tasks that mount a volume.
         read_backup: fills a directory from a backup.
     """
 
-    def __init__(self, volumes: VolumeStore, users: Callable[[str], Sequence[str]], read_backup: _BackupReader) -> None:
+    def __init__(
+        self, volumes: VolumeStore, mounting_tasks: Callable[[str], Sequence[str]], read_backup: _BackupReader
+    ) -> None:
         self._volumes = volumes
-        self._users = users
+        self._mounting_tasks = mounting_tasks
         self._read_backup = read_backup
         self._slots = FairSlots(defaults.VOLUME_TRANSFERS)
         #: The writes that may still be committed, by their staging directories.
@@ -104,9 +106,9 @@ class VolumeTransfers:
             if await asyncio.to_thread(self._volumes.identity, call.name) != identity:
                 raise VolumeError("the volume was removed or replaced while it was read", "try again")
             # A move would lose what a task writes from now on. An export may run while tasks do.
-            users = self._users(call.name) if call.exact else ()
-            if users:
-                raise VolumeInUse(f"{', '.join(users)} has not stopped", "try again")
+            mounting_tasks = self._mounting_tasks(call.name) if call.exact else ()
+            if mounting_tasks:
+                raise VolumeInUse(f"{', '.join(mounting_tasks)} has not stopped", "try again")
 
         async with _start(Pack(await asyncio.to_thread(os.path.realpath, volume.path), call.exact)) as helper:
             report = await _next_report(helper, client)
@@ -158,7 +160,7 @@ class VolumeTransfers:
             else:
                 can_grow = call.as_subvolume and self._volumes.pool.is_file()
                 async with _start(Unpack(str(directory), call.exact, can_grow)) as helper, first_error_group() as group:
-                    await client.send(ready)  # only now, because a move then stops the volume's users
+                    await client.send(ready)  # only now, because a move then stops the tasks that mount the volume
                     group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                     await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
             if not write.is_committed:
@@ -193,9 +195,11 @@ class VolumeTransfers:
             for path, other in list(self._writes.items()):
                 if other.data.name == name:
                     self._writes.pop(path, None)
-            return self._users(name)
+            return self._mounting_tasks(name)
 
-        await asyncio.to_thread(self._volumes.commit, [each.data for each in group.values()], users=begin_commit)
+        await asyncio.to_thread(
+            self._volumes.commit, [each.data for each in group.values()], mounting_tasks=begin_commit
+        )
         for write in group.values():
             write.is_committed = True
 

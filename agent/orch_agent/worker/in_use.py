@@ -48,9 +48,9 @@ class InUse:
         """Returns the IDs of the tasks that need their networks."""
         return [task_id for task_id, each in list(self._worker().controllers.items()) if not each.is_finished]
 
-    def volume_users(self, volume: str) -> list[str]:
+    def used_by(self, volume: str) -> list[str]:
         """Returns the names of the tasks and standalone containers that have a volume."""
-        kept = self._containers.users(volume)
+        kept = self._containers.mounting_containers(volume)
         if kept:
             for task in list(self._worker().assigned.tasks.values()):
                 if task.service_id in kept:
@@ -59,7 +59,7 @@ class InUse:
 
     def mounting_tasks(self, volume: str) -> list[str]:
         """Returns the names of the unfinished tasks that mount a volume."""
-        # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
+        # A stack is reported as removed before its finished tasks are cleaned up, so those do not count.
         return sorted(
             slot_name(each.task)
             for each in list(self._worker().controllers.values())

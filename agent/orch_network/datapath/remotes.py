@@ -34,13 +34,13 @@ class Remotes:
         self._by_service: dict[str, tuple[Remote, ...]] = {}
         #: The nodes that are claimed for each address, oldest first.
         self._claims: dict[bytes, list[bytes]] = {}
-        self._node_users: Counter[bytes] = Counter()
+        self._node_references: Counter[bytes] = Counter()
         self._meshed: set[str] = set()
 
     @property
     def nodes(self) -> Collection[bytes]:
         """The nodes that must be reachable: those that run remote tasks or forward routing mesh clients."""
-        return self._node_users.keys()
+        return self._node_references.keys()
 
     def change(self, changed: Mapping[str, Service | None]) -> RouteDelta:
         """Applies service updates, keyed by ID. None removes a service."""
@@ -100,10 +100,10 @@ class Remotes:
 
     def _count(self, gained: Collection[bytes], lost: Collection[bytes]) -> tuple[frozenset[bytes], frozenset[bytes]]:
         """Counts the uses of nodes. Returns those that got their first use, and those that lost their last."""
-        added = frozenset(node for node in gained if node not in self._node_users)
-        self._node_users.update(gained)
-        self._node_users.subtract(lost)
-        removed = frozenset(node for node in lost if not self._node_users[node])
+        added = frozenset(node for node in gained if node not in self._node_references)
+        self._node_references.update(gained)
+        self._node_references.subtract(lost)
+        removed = frozenset(node for node in lost if not self._node_references[node])
         for node in removed:
-            del self._node_users[node]
+            del self._node_references[node]
         return added, removed

@@ -154,7 +154,7 @@ def _configure_selection(parser: argparse.ArgumentParser) -> None:
 
 def _saved_line(backup: SavedBackup) -> str:
     subject = volume_of(backup.repository) or ("an image" if backup.repository == IMAGES else "the state")
-    pause = f", users frozen for {_pause(backup)}" if backup.pause_ms else ""
+    pause = f", tasks frozen for {_pause(backup)}" if backup.pause_ms else ""
     return f"Saved {subject} as of {format_time(backup.time_unix_ms)} ({format_size(backup.size_bytes)}{pause})."
 
 

@@ -16,7 +16,7 @@ from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume, PruneFilter
 from orch_support.text import first_few, natural_key
 
-_USERS_SHOWN: Final = 4
+_TASKS_SHOWN: Final = 4
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -32,9 +32,9 @@ def _shows_sizes(arguments: argparse.Namespace) -> bool:
     return not is_template or "Size" in arguments.format or "json" in arguments.format
 
 
-def _users(volume: LocalVolume) -> str:
-    users = sorted(volume.users or volume.used_by, key=natural_key)
-    return first_few(users, _USERS_SHOWN)
+def _used_by(volume: LocalVolume) -> str:
+    tasks = sorted(volume.needed_by or volume.used_by, key=natural_key)
+    return first_few(tasks, _TASKS_SHOWN)
 
 
 def _size(volume: LocalVolume) -> str:
@@ -57,7 +57,7 @@ VOLUMES: Final = Listing[LocalVolume](
         Column("State", "STATE", lambda volume: "unreachable" if volume.is_unseen else copy_state(volume)),
         Column("Backup", "LAST BACKUP", lambda volume: format_ago(volume.last_backup_unix_ms) or "none"),
         Column("Standby", "STANDBY", _standby),
-        Column("Users", "USERS", _users),
+        Column("UsedBy", "USED BY", _used_by),
     ),
     quiet="Name",
     extra=(

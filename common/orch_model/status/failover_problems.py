@@ -35,7 +35,7 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
         advice = outage_advice(snapshot, trouble.volume, trouble.node_id, trouble.standby_node_id)
         summary = "waits for you to fail it over" if advice.offers_failover else "cannot fail over"
         if trouble.has_lease_ended:
-            summary += f", and its users on {node} cannot answer, because their lease has ended"
+            summary += f", and its tasks on {node} cannot answer, because their lease has ended"
         yield ClusterProblem(
             f"volume/{trouble.volume}/failover",
             Severity.CRITICAL,
@@ -82,7 +82,7 @@ def _without_leader(snapshot: Snapshot, volume: str, no_leader_key: str) -> Clus
         Severity.CRITICAL,
         "volume",
         volume,
-        f"has failover, so its users stop answering after {defaults.LEASE_MS // 1000} s without a leader",
+        f"has failover, so the tasks that mount it stop answering after {defaults.LEASE_MS // 1000} s without a leader",
         "only a leader with a quorum renews its lease",
         "Restore the quorum. They then answer again without a restart.",
         "orch --stale cluster info",

@@ -403,7 +403,7 @@ def _closed_firewalls(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:
     """`stack` is that of a service that mounts the volume, or None if there is no such service."""
-    effect = "It stays listed" if stack is None else "Its users wait"
+    effect = "It stays listed" if stack is None else "The tasks that mount it wait"
     has_standby = stranded_standby(snapshot, copy.volume) is not None
     return ClusterProblem(
         f"volume/{copy.id}",
@@ -426,8 +426,8 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     services = snapshot.services.values()
     stack_by_service = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
     for copy in snapshot.info.unusable_copies:
-        user = snapshot.volume_user(copy.volume)
-        stack = snapshot.stack_name(user) if user else None
+        service = snapshot.mounting_service(copy.volume)
+        stack = snapshot.stack_name(service) if service else None
         if copy.replicas:
             stack = stack_by_service.get(copy.replicas[0].service_name, stack)
         if copy.state == VOLUME_COPY_STATE_LOST:
@@ -444,7 +444,9 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         elif copy.volume.startswith(ORPHAN_PREFIX):
             cause = "it has the files of a container that the cluster no longer knows"
         else:
-            cause = "its users do not use this data, for example after a forced drain or a restore of the managers"
+            cause = (
+                "the volume's tasks do not use this copy, for example after a forced drain or a restore of the managers"
+            )
         save = "When the node is up, save" if copy.node_id in snapshot.down else "Save"
         advice = f"{save} the data if you need it. Then run `orch volume rm --node {target}`."
         if is_from_before_restore(copy.volume):

@@ -121,23 +121,23 @@ class Snapshot:
         return outputs
 
     @cached_property
-    def _volume_users(self) -> VolumePatterns[Service]:
-        users: dict[str, Service] = {}
+    def _mounting_services(self) -> VolumePatterns[Service]:
+        services: dict[str, Service] = {}
         stacks_first = sorted(self.services.values(), key=lambda service: not self.stack_name(service))
         for service in stacks_first:
             for pattern, _ in named_mounts(service.spec):
-                users.setdefault(pattern, service)
-        return VolumePatterns(users)
+                services.setdefault(pattern, service)
+        return VolumePatterns(services)
 
-    def volume_user(self, volume: str) -> Service | None:
+    def mounting_service(self, volume: str) -> Service | None:
         """Returns a service that mounts a volume, or that mounted its data before a restore."""
-        users = self._volume_users.certain(volume) or self._volume_users.certain(restored_name(volume))
-        return users[0] if users else None
+        services = self._mounting_services.certain(volume) or self._mounting_services.certain(restored_name(volume))
+        return services[0] if services else None
 
     def stack_of_volume(self, volume: str) -> str:
-        """Returns the stack of the `volume_user`, or an empty string."""
-        user = self.volume_user(volume)
-        return self.stack_name(user) if user else ""
+        """Returns the stack of the `mounting_service`, or an empty string."""
+        service = self.mounting_service(volume)
+        return self.stack_name(service) if service else ""
 
     def last_output(self, task: Task) -> str:
         """Returns the last output of a failed task. Of replicas that fail together, only one has a notable event."""

@@ -98,16 +98,18 @@ def _conversion(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProb
     about = replace(about, summary=summary)
     node = snapshot.node_name(copy.node_id)
     if copy.HasField("hold"):
-        return replace(about, cause=f"it is being copied on {node}", advice="Its users start again afterwards.")
+        return replace(
+            about, cause=f"it is being copied on {node}", advice="The tasks that mount it start again afterwards."
+        )
     if copy.node_id in snapshot.down:
         return replace(about, cause=f"{node} is down", advice="It is converted when the node is back.")
     if copy.HasField("conversion_failure"):
         failure = copy.conversion_failure
         advice = sentence(failure.advice or "remove the cause")
-        advice += f" To try again now, which stops its users: `orch volume move {quote(copy.volume)} {quote(node)}`."
+        advice += f" To try again now, which stops its tasks: `orch volume move {quote(copy.volume)} {quote(node)}`."
         cause = f"its conversion has failed: {failure.why}"
         return replace(about, cause=cause, advice=advice, since_unix_ms=failure.since_unix_ms)
-    cause = "its conversion is about to begin, or waits for a release in the stack of one of its users"
+    cause = "its conversion is about to begin, or waits for a release in the stack of a service that mounts it"
     return replace(
         about, cause=cause, advice="Wait. If a release is stuck, promote it or roll it back.", command="orch ps"
     )

@@ -52,7 +52,12 @@ BACKUP: Final = Group(
     BackupPolicy(),
     Part("cron", "cron", Text("CRON"), "as for a job's schedule, such as `@daily`"),
     Part("time_zone", "time_zone", Text("ZONE"), "such as Europe/Berlin; default: UTC"),
-    Part("max_pause", "max_pause_ms", DURATION, "the longest time for which its users are frozen; default: 30s"),
+    Part(
+        "max_pause",
+        "max_pause_ms",
+        DURATION,
+        "the longest time for which the tasks that mount it are frozen; default: 30s",
+    ),
     Part("keep.last", "keep.last", _KEPT, "the newest backups"),
     Part("keep.hourly", "keep.hourly", _KEPT, "the last backup of this many hours"),
     Part("keep.daily", "keep.daily", _KEPT, "the last backup of this many days"),

@@ -24,7 +24,7 @@ def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
         "name": volume.name,
         "node": volume.node_hostname or volume.node_id,
         "state": "unreachable" if is_unreachable else copy_state(volume),
-        "users": list(volume.users or volume.used_by),
+        "used_by": list(volume.needed_by or volume.used_by),
         "backup": volume.last_backup_unix_ms,
         "wantsStandby": bool(volume.standby_ms),
         "standby": {"node": volume.standby_node, "at": volume.standby_unix_ms} if volume.standby_node else None,
@@ -45,14 +45,14 @@ async def _list(client: Client, node: str, *, sizes: bool = False) -> list[Json]
 
 def _occasion(snapshot: Snapshot) -> object:
     """Returns a value that changes whenever the nodes should be asked again."""
-    users = {
+    task_states = {
         (task.id, task.status.state)
         for service_id, service in snapshot.services.items()
         if any(mount.type == MOUNT_TYPE_VOLUME for mount in service.spec.task.container.mounts)
         for task in snapshot.tasks_by_service[service_id]
     }
     period_ms = defaults.WEB_UI_VOLUMES_MS * slowdown(snapshot)
-    return snapshot.nodes.keys() - snapshot.down.keys(), users, snapshot.now_unix_ms // period_ms
+    return snapshot.nodes.keys() - snapshot.down.keys(), task_states, snapshot.now_unix_ms // period_ms
 
 
 async def _volumes(call: Call) -> AsyncGenerator[Json]:

@@ -1,4 +1,4 @@
-"""Admits ``failover``: it needs managers that can lose one of them, and users that a lease can silence."""
+"""Admits ``failover``: it needs managers that can lose one of them, and tasks that a lease can silence."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
     """
     if not has_enough_managers(reader):
         asks = f"volume {name_of(record)} asks for failover"
-        why = f"{asks}, which needs {defaults.FAILOVER_MANAGERS} managers: its users stop answering without a quorum"
+        why = (
+            f"{asks}, which needs {defaults.FAILOVER_MANAGERS} managers: "
+            "the tasks that mount it stop answering without a quorum"
+        )
         raise FailedPrecondition(what, why, "add managers with `orch node promote NODE`, or use standby alone")
 
 

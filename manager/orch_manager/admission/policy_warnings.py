@@ -35,12 +35,12 @@ _PRICE: Final = (
     "a database keeps only 35 to 50 % of its peak commit rate"
 )
 _LEASE: Final = (
-    "with failover, the users of {} stop answering when their node has not reached "
+    "with failover, the tasks that mount {} stop answering when their node has not reached "
     f"a quorum of the managers for {defaults.LEASE_MS // 1000} s"
 )
 _NO_STANDBY: Final = "{} will no longer have a standby"
 _GOES_ON: Final = (
-    "The users are stopped for that. It continues after the deploy has finished, "
+    "The tasks are stopped for that. It continues after the deploy has finished, "
     "and orch status lists it until it is done"
 )
 _TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_GOES_ON}"
@@ -108,21 +108,21 @@ def _node_warnings(
     reasons = sorted(f"{node_name(reader, node.id)}: {pool_problem(node)}" for node in allowed if pool_problem(node))
     detail = f" ({first_few(reasons, _NAMED)})" if reasons else ""
     if allowed and not with_pool and not copies:
-        yield f"the users of volume {name} will wait, because no node that suits them has btrfs{detail}"
+        yield f"the tasks that mount volume {name} will wait, because no node that suits them has btrfs{detail}"
         return
     holders = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
     if spec.standby_ms and not (holders and all(with_pool - {holder} for holder in holders)):
         yield (
-            f"volume {name} will have no standby, because no second node has btrfs and suits its users{detail}; "
-            "add a node, or loosen their constraints"
+            f"volume {name} will have no standby, because no second node has btrfs "
+            f"and suits the tasks that mount it{detail}; add a node, or loosen their constraints"
         )
 
 
 def _allowed_nodes(reader: StoreReader, name: str, excluded_by: Callable[[str], set[str]]) -> list[Node]:
-    """Returns the nodes that all users of a volume, and their pods, may run on."""
+    """Returns the nodes that all services that mount a volume, and their pods, may run on."""
     names = {name, *slot_patterns(name)}
-    users = (service for each in names for service in reader.find(Service, volume=each, standalone=False))
-    excluded = set[str]().union(*(excluded_by(user.id) for user in users))
+    services = (service for each in names for service in reader.find(Service, volume=each, standalone=False))
+    excluded = set[str]().union(*(excluded_by(service.id) for service in services))
     nodes = (node for node in reader.all(Node) if node.spec.availability != NODE_AVAILABILITY_DRAIN)
     return [node for node in nodes if node.id not in excluded]
 

@@ -41,12 +41,12 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
             volumes of a task or pod would have a standby.
     """
     after = PendingState(reader)
-    users: list[Service] = []
+    mounting_services: list[Service] = []
     changed: dict[str, Volume] = {}
     for item in written:
         after.set(type(item), item.id, item)
         if isinstance(item, Service):
-            users.append(item)
+            mounting_services.append(item)
         elif isinstance(item, Volume):
             old = policies_of(reader, name_of(item))
             if any(policy.is_set(old) != policy.is_set(item.spec) for policy in POLICIES):
@@ -54,9 +54,11 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
     for name, volumes in volumes_by_record(reader, changed.values()).items():
         _check_change(reader, changed[name], volumes, what)
     others = after.all(Service) if changed else []
-    for service in chain(users, (each for each in others if any(name in changed for name, _ in _mounts(each.spec)))):
+    for service in chain(
+        mounting_services, (each for each in others if any(name in changed for name, _ in _mounts(each.spec)))
+    ):
         if _is_lasting(service) and service.spec.task.container.mounts:
-            _check_user(after, service, what)
+            _check_mounting_service(after, service, what)
             _check_group(after, service, what)
         if _is_lasting(service):  # even without mounts, it may share the network of a task with a lease
             check_fence(after, service, what)
@@ -87,7 +89,7 @@ def _check_change(reader: StoreReader, record: Volume, volumes: list[str], what:
             raise FailedPrecondition(what, why, advice)
 
 
-def _check_user(reader: StoreReader, service: Service, what: str) -> None:
+def _check_mounting_service(reader: StoreReader, service: Service, what: str) -> None:
     for name, mount in _mounts(service.spec):
         policies = policies_of(reader, name)
         has_driver = bool(mount.volume.driver.options) or not is_local_driver(mount.volume.driver.name)

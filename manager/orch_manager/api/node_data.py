@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from orch_manager.control_loops.data_safety.copies import is_lost_with_node, users_of_copies
+from orch_manager.control_loops.data_safety.copies import dependent_tasks, is_lost_with_node
 from orch_manager.control_loops.data_safety.survey import may_run, needs_its_data
 from orch_manager.state import task_states
 from orch_manager.state.protection import has_standby, is_volume_protected
@@ -165,9 +165,9 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     for service in _describe({name: volumes for name, volumes in replaced.items() if name not in names}):
         warnings.append(f"{service} loses its separate copy on {_name(node)}; those replicas are replaced without it")
     for volume in sorted(lost):
-        users = ", ".join(sorted(_among(dependents, {volume}))) or "whatever mounts it"
+        waiting = ", ".join(sorted(_among(dependents, {volume}))) or "whatever mounts it"
         advice = loss_advice(volume, has_standby=bool(_with_standby(reader, node, [volume])))
-        warnings.append(f"volume {volume} is lost with {_name(node)}, and {users} will wait; {advice}")
+        warnings.append(f"volume {volume} is lost with {_name(node)}, and {waiting} will wait; {advice}")
     if last_standbys:
         warnings.append(f"the standby of {last_standbys} is lost with {_name(node)}")
     if not rejoin and (kept := ", ".join(sorted(kept_copies(reader, node.id)))):
@@ -200,7 +200,7 @@ def _cut_off(reader: StoreReader, node: Node, *, for_good: bool) -> dict[str, se
     """
     held = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
     found: dict[str, set[str]] = {}
-    for task in users_of_copies(reader, held, node.id):
+    for task in dependent_tasks(reader, held, node.id):
         service = reader.get(Service, task.service_id)
         if service is None or service.pending_delete or is_global(service):
             continue

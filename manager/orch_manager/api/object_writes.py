@@ -23,7 +23,7 @@ from orch_manager.api.nodes import NodeRules, check_still_down, keep_for_rejoin
 from orch_manager.api.object_checks import (
     check_name_is_free,
 )
-from orch_manager.api.references import check_not_removed, removal_obstacle, users_of
+from orch_manager.api.references import check_not_removed, dependent_services, removal_obstacle
 from orch_manager.api.stacks import pruning
 from orch_manager.api.stacks.history import RequestOrigin
 from orch_manager.api.stacks.membership import StackMembership
@@ -59,7 +59,7 @@ def admit_new(
     """Checks a new object against the cluster state and returns it. The caller stores it."""
     item: StoreObject
     team = owner_of_new(transaction, kind, spec)
-    # An object that only waits for its last user to stop gives up its name.
+    # An object that only waits for the last task that uses it to stop gives up its name.
     for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
         transaction.update(pruning.renamed(removed))
     if kind is not Service:
@@ -143,14 +143,14 @@ def write_removal(
         check_still_down(item, request, what)
     reason = removal_obstacle(transaction, item, force=request.force)
     if reason:
-        raise FailedPrecondition(what, reason, "remove its users first")
+        raise FailedPrecondition(what, reason, "first remove the services and containers that use it")
     if isinstance(item, Service):
         edited = transaction.edit(Service, item.id)
         edited.pending_delete = True
         found = declare_guards(transaction, [edited], [], what)
         transaction.update(edited)
-    elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
-        # Its only users are being removed, and it is deleted after them.
+    elif isinstance(item, Network | Secret | Config) and dependent_services(transaction, item):
+        # The only services that use it are being removed, and it is deleted after them.
         transaction.update(pruning.marked(item))
     else:
         if isinstance(item, Node):

@@ -40,27 +40,27 @@ def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
             yield name_of(service), spec
 
 
-def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
+def dependent_services(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
     """Returns the names of the services that use an object, including those that are being removed."""
-    users = {name for name, spec in _specs_in_use(reader) if item.id in used_ids(spec)}
-    users |= {name_of(service) for service in reader.all(Service) if item.id in kept_secret_ids(service)}
+    names = {name for name, spec in _specs_in_use(reader) if item.id in used_ids(spec)}
+    names |= {name_of(service) for service in reader.all(Service) if item.id in kept_secret_ids(service)}
     if isinstance(item, Network):
-        users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
-    return users
+        names |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
+    return names
 
 
 def _used_by(reader: StoreReader, names: set[str]) -> str:
     hidden = {name for name in names if not is_name_visible(reader, Service, name)}
     names = names - hidden
     containers = {name for name in names if any(map(is_standalone, reader.find(Service, name=name)))}
-    users = []
+    phrases = []
     for noun, group in (("service", names - containers), ("container", containers)):
         if group:
             plural = "s" if len(group) > 1 else ""
-            users.append(f"{noun}{plural} {', '.join(sorted(group))}")
+            phrases.append(f"{noun}{plural} {', '.join(sorted(group))}")
     if hidden:
-        users.append(HIDDEN_SERVICE)
-    return f"it is used by {' and '.join(users)}" if users else ""
+        phrases.append(HIDDEN_SERVICE)
+    return f"it is used by {' and '.join(phrases)}" if phrases else ""
 
 
 def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one return per kind
@@ -74,7 +74,7 @@ def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> 
         return "it is used by the services without networks, and disappears with the last of them"
     if isinstance(item, (Network, Secret, Config)):
         removed = {name_of(service) for service in reader.all(Service) if service.pending_delete}
-        return _used_by(reader, users_of(reader, item) - removed)
+        return _used_by(reader, dependent_services(reader, item) - removed)
     if isinstance(item, Volume):
         mounts = ((name, mount) for name, spec in _specs_in_use(reader) for mount in spec.task.container.mounts)
         return _used_by(reader, {name for name, mount in mounts if mount.source == item.spec.annotations.name})

@@ -245,7 +245,8 @@ class VolumeCalls:
             raise FailedPrecondition(
                 f"cannot create volume {call.name}",
                 "the copy on that node has diverged, and another one is current",
-                "to return to it, scale its users to 0, save the current copy with orch volume export, "
+                "to return to it, scale the services that mount it to 0, "
+                "save the current copy with orch volume export, "
                 "remove that copy with orch volume rm --node, and repeat",
             )
         if call.holds_data:

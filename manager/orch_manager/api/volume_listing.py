@@ -17,7 +17,7 @@ from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
 
 
 def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
-    """Adds the driver options, the state and the users to a volume, in place."""
+    """Adds the driver options, the state and `needed_by` to a volume, in place."""
     for record in reader.find(Volume, name=volume.name):
         volume.options.update(record.spec.driver_options)
         redact(volume.options)
@@ -34,8 +34,8 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     volume.is_held = copy.HasField("hold")
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]
-    running = {user.rpartition(".")[0] for user in volume.used_by}  # a global task has its node's ID as its slot
-    volume.users[:] = sorted({*volume.used_by, *(name for name in replica_names(live) if name not in running)})
+    running = {task.rpartition(".")[0] for task in volume.used_by}  # a global task has its node's ID as its slot
+    volume.needed_by[:] = sorted({*volume.used_by, *(name for name in replica_names(live) if name not in running)})
 
 
 def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked: Sequence[Node], name: str) -> None:

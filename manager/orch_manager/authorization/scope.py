@@ -167,7 +167,7 @@ class TeamScope:
             self._definition(team, spec)
 
     def _transfer_volume(self, team: str, request: control.TransferVolumeRequest) -> None:
-        """Checks the named volume. The handler checks its users, and the volumes that move with it."""
+        """Checks the named volume. The handler checks the tasks that mount it, and the volumes that move with it."""
         if request.HasField("start"):
             self._require_names(team, Volume, [request.start.name])
         if request.start.new_name:

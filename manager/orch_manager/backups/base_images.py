@@ -37,13 +37,13 @@ async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[
                 holders.setdefault(name, []).append(node)
     bases: dict[str, str] = {}
     room_bytes = _BYTES_MAX
-    users = list(images.items())
-    for user_id, user in users:  # the list grows
-        for name in sorted(recorded_bases(user, labels.get(user_id, ())) & holders.keys()):
+    derived = list(images.items())
+    for image_id, image_name in derived:  # the list grows
+        for name in sorted(recorded_bases(image_name, labels.get(image_id, ())) & holders.keys()):
             base_id = await local_base(calls, holders.pop(name), name)
             entry = f"{name}@{base_id}"
             if len(entry) <= room_bytes and _ENTRY.fullmatch(entry):
                 room_bytes -= len(entry)
                 bases[name] = base_id
-                users.append((base_id, name))
+                derived.append((base_id, name))
     return bases

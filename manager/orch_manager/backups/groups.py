@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from orch_manager.backups.steps import StepFailed
-from orch_manager.control_loops.data_safety.copies import users_of_copies
+from orch_manager.control_loops.data_safety.copies import dependent_tasks
 from orch_manager.state.backups import policy_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.pods import member_examples
@@ -124,15 +124,15 @@ def mounted_together(
 def _linked(
     reader: StoreReader, known: list[VolumeCopy], searched: Collection[str], joining: Callable[[str], list[VolumeCopy]]
 ) -> list[VolumeCopy]:
-    """Returns the known members of a group, and those that the users of the searched volumes link to them."""
+    """Returns the known members of a group, and those that the tasks of the searched volumes link to them."""
     pods: defaultdict[str, list[set[str]]] = defaultdict(list)
-    for task in users_of_copies(reader, searched, known[0].node_id):
+    for task in dependent_tasks(reader, searched, known[0].node_id):
         mounted = {name for each in (task, *member_examples(reader, task)) for name in local_volumes(each)}
         for name in local_volumes(task):
             pods[name].append(mounted)
     members = list(known)
     seen = {member.volume for member in members}
-    for member in members:  # the list grows, because a member may have other users
+    for member in members:  # the list grows, because other tasks may mount a member
         for mounted in pods[member.volume]:
             members.extend(copy for name in sorted(mounted - seen) for copy in joining(name))
             seen |= mounted

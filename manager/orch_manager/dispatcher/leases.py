@@ -232,7 +232,7 @@ class Leases:
 
     @asynccontextmanager
     async def end(self, volumes: Collection[str]) -> AsyncIterator[None]:
-        """Stops the renewals, and enters the block when no user of a leased copy can answer any more.
+        """Stops the renewals, and enters the block when no task that mounts a leased copy can answer any more.
 
         The block must write a hold with `is_failover` before it switches. Renewals resume when both have ended.
 

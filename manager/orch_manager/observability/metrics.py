@@ -448,7 +448,7 @@ class ObjectCollector:
 
         success = gauge("last_success_timestamp_seconds", "The time of the data in the last backup, or 0.")
         size = gauge("size_bytes", "The apparent size of the last backup.")
-        pause = gauge("pause_seconds", "How long the last backup froze the volume's users.")
+        pause = gauge("pause_seconds", "How long the last backup froze the tasks that mount the volume.")
         failed = gauge("failed", "1 from a failed backup until the next success.")
         overdue = gauge("overdue", "1 while the last backup is twice as old as its schedule promises.")
         damaged = gauge("damaged", "1 from a check that found damage until one that finds none.")

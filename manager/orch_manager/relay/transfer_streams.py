@@ -183,5 +183,5 @@ class TransferStreams:
 
 
 def _stalled(what: str, node: str) -> FailedPrecondition:
-    """A client would repeat the transfer after `Unavailable`, and keep the volume's users down for as long again."""
+    """A client would repeat the transfer after `Unavailable`, and keep the volume's tasks down for as long again."""
     return FailedPrecondition(what, f"nothing was copied for {_IDLE_S:g} s", f"check the disk of node {node}")

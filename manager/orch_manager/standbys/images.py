@@ -1,4 +1,4 @@
-"""Has the node of a standby fetch the images of the volume's users, so that a failover needs no registry.
+"""Has the node of a standby fetch the images of the volume's tasks, so that a failover needs no registry.
 
 Its garbage collection keeps them, like every image of a service or its rollback (`relay/images_in_use.py`).
 """
@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from orch_manager.control_loops.data_safety.copies import users_of_copies
+from orch_manager.control_loops.data_safety.copies import dependent_tasks
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import needed_specs
@@ -31,7 +31,7 @@ _log = loggers.get("standbys")
 
 @dataclass(frozen=True, slots=True)
 class UsedImage:
-    """An image that a volume's users are pinned to."""
+    """An image that a volume's tasks are pinned to."""
 
     #: Its ID if it was built or loaded, or else its name and digest.
     digest: str
@@ -41,8 +41,8 @@ class UsedImage:
 
 
 def images_of(reader: StoreReader, group: StandbyGroup) -> frozenset[UsedImage]:
-    """Returns the images of a group's users, of their pods, and of their rollbacks."""
-    tasks = users_of_copies(reader, group.volumes, group.node_id)
+    """Returns the images of the tasks that mount a group, of their pods, and of their rollbacks."""
+    tasks = dependent_tasks(reader, group.volumes, group.node_id)
     tasks += [example for task in tasks for example in member_examples(reader, task)]
     images = set()
     for task in tasks:

@@ -79,7 +79,7 @@ class _Plan:
     current: str
     images: frozenset[UsedImage]
     is_on_btrfs: bool
-    #: Why the users could not start on any of the suitable nodes now.
+    #: Why the tasks could not start on any of the suitable nodes now.
     shortage: LastingFailure | None
 
 
@@ -103,7 +103,7 @@ class _Runner:
         self._copy_ids: set[str] = set()
         #: By volume. Those of a group share one.
         self._attempts: dict[str, Attempts] = {}
-        #: The volumes whose users or nodes have changed, so that the standby may no longer suit them.
+        #: The volumes whose services or nodes have changed, so that the standby may no longer suit them.
         self._changed: set[str] = set()
         #: What `_note_changes` has not seen yet: the starts of the volume names in mounts, and IDs of nodes.
         self._changed_sources: set[str] = set()
@@ -257,12 +257,12 @@ class _Runner:
         return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, shortage)
 
     def _suitable_nodes(self, group: StandbyGroup) -> tuple[list[str], LastingFailure | None]:
-        """Falls back to nodes without room for the users. Room can be made after an outage, but a standby cannot."""
+        """Falls back to nodes without room for the tasks. Room can be made after an outage, but a standby cannot."""
         find = partial(self._parts.suitable_nodes, self._store, _what(group), group.volumes, group.node_id)
         try:
             return find(needs_room=True), None
         except FailedPrecondition as error:
-            advice = "the snapshots continue, but after a failover the users would wait; make room there, or add a node"
+            advice = "the snapshots continue, but after a failover the tasks would wait; make room there, or add a node"
             return find(needs_room=False), LastingFailure(why=error.why[: defaults.EVENT_OUTPUT_BYTES], advice=advice)
 
     async def _start(self, volume: str, *, is_due: bool) -> Collection[str]:

@@ -105,7 +105,8 @@ def copy_on(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy | None
 def known_state(copy: VolumeCopy) -> VolumeCopyState.ValueType:
     """Returns the state of a copy, given what its node has reported.
 
-    A copy that was replaced after the managers' backup stays current on record, or its users would start empty.
+    A copy that was replaced after the managers' backup stays current on record, or the tasks that mount it would start
+    empty.
     """
     return DIVERGED if copy.stale_below > copy.generation else copy.state
 
@@ -124,17 +125,17 @@ def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> Volum
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
     """Returns the copies that may have taken the place of one without a record."""
     current = [copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state in (CURRENT, LOST)]
-    if current and _has_only_global_users(reader, volume):
+    if current and _is_mounted_only_by_global_services(reader, volume):
         # Each node has its own data, which only an import or a move replaces.
         return [copy for copy in current if copy.generation]
     return current
 
 
-def _has_only_global_users(reader: StoreReader, volume: str) -> bool:
+def _is_mounted_only_by_global_services(reader: StoreReader, volume: str) -> bool:
     """Considers the services, whose tasks may not have started, and the replicas, whose services may be gone."""
-    users = reader.find(Service, volume=volume, standalone=False)
+    services = reader.find(Service, volume=volume, standalone=False)
     slots = {slot for copy in copies_of(reader, volume) for entry in copy.replicas for slot in entry.slots}
-    return bool(users or slots) and all(map(is_global, users)) and slots <= {0}
+    return bool(services or slots) and all(map(is_global, services)) and slots <= {0}
 
 
 def has_current_copy(reader: StoreReader, volume: str) -> bool:

@@ -86,10 +86,10 @@ def has_owners_socket(reader: StoreReader, service: Service) -> bool:
     return any(access is not None and (service.team or not access.team) for access in sockets)
 
 
-def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named]) -> list[Named]:
+def used_by(reader: StoreReader, dependents: Iterable[Named], among: Iterable[Named]) -> list[Named]:
     """Returns those of some objects that are secrets, configs or volumes of certain stacks and services."""
     ids, volumes = set[str](), set[str]()
-    for service in _services_in(reader, users):
+    for service in _services_in(reader, dependents):
         ids |= used_ids(service.spec) | used_ids(service.previous.spec) | kept_secret_ids(service)
         for task in _possible_templates(reader, service):
             ids |= referenced_ids(task)

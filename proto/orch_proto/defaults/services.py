@@ -34,7 +34,11 @@ VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
     "silence of a node that copies a volume", 900_000, "ms", "limit", "a slow disk syncs its whole cache at the end"
 )
 STANDBY_MIN_PERIOD_MS: Final = _group.add(
-    "shortest x-orch.standby", 60_000, "ms", "limit", "each snapshot freezes the volume's users for a moment"
+    "shortest x-orch.standby",
+    60_000,
+    "ms",
+    "limit",
+    "each snapshot freezes the tasks that mount the volume for a moment",
 )
 CONVERSION_RETRY_MS: Final = _group.add(
     "longest wait before a volume's conversion is retried", 300_000, "ms", "limit", "each attempt measures the volume"

@@ -114,7 +114,7 @@ def check_backups(host: Host) -> None:
     host.write("books.yml", DATABASE)
     host.run("orch stack rm shop && orch backup target /srv/backups && orch deploy books.yml")
     host.run("orch exec books_db sh -c 'echo paid >/data/order && chown 70:71 /data/order && chmod 2754 /data/order'")
-    assert "users frozen" in host.run("orch backup run")
+    assert "tasks frozen" in host.run("orch backup run")
     host.run("orch exec books_db rm /data/order && orch backup check && orch volume restore books_data")
     _wait_for_text(host, "orch exec books_db stat -c '%u:%g %a %s' /data/order", "70:71 2754 5")
 

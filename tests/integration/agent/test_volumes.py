@@ -104,9 +104,9 @@ def test_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
     """Removing a mounted volume fails with the task's name, and succeeds once the volume is released."""
     path = Path(volumes.ensure("db").path)
     with pytest.raises(VolumeInUse, match=r"in use by shop_db\.1"):
-        volumes.remove("db", users=lambda name: [f"shop_{name}.1"])
+        volumes.remove("db", mounting_tasks=lambda name: [f"shop_{name}.1"])
     assert path.exists()
-    volumes.remove("db", users=lambda _name: [])
+    volumes.remove("db", mounting_tasks=lambda _name: [])
     assert not path.exists()
     with pytest.raises(VolumeNotFound):
         volumes.remove("db")

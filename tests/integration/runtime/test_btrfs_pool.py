@@ -347,7 +347,7 @@ def test_replaced_and_abandoned_subvolumes_are_removed(host: Disk) -> None:
     asyncio.run(snapshotter(store).keep(["db"], "s1"))
     write(data / "rows", b"later")
     staged = store.stage("db", from_snapshot="s1")
-    store.commit([StagedData("db", staged, {}, replace=True, keep_as="db-old")], users=lambda _name: ())
+    store.commit([StagedData("db", staged, {}, replace=True, keep_as="db-old")], mounting_tasks=lambda _name: ())
     store.discard(staged)
     assert store.identity("db") != identity
     assert Path(store.inspect("db").path, "rows").read_bytes() == b"first"

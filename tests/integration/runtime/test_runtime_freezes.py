@@ -82,7 +82,7 @@ def test_freeze_ends_with_the_runtime(own_node: RuntimeNode) -> None:
     own_node.start()
 
 
-def test_agent_freezes_only_the_users_and_only_for_max_pause(node: RuntimeNode, client: RuntimeClient) -> None:
+def test_agent_freezes_only_the_mounting_tasks_and_only_for_max_pause(node: RuntimeNode, client: RuntimeClient) -> None:
     """Work that takes too long is abandoned with advice."""
     user = _run(node, client)
     neighbour = _run(node, client)

@@ -174,7 +174,9 @@ def test_missing_or_replaced_volume_fails(disk: Path) -> None:
         _take(
             store,
             ["data"],
-            change=lambda: store.commit([StagedData("data", staged, labels={}, replace=True)], users=lambda _: ()),
+            change=lambda: store.commit(
+                [StagedData("data", staged, labels={}, replace=True)], mounting_tasks=lambda _: ()
+            ),
         )
 
 

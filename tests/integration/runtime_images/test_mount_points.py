@@ -40,7 +40,7 @@ def disk(tmp_path: Path) -> Iterator[FileSystem]:
 
 
 def test_block_device_keeps_its_data(disk: FileSystem, points: MountPoints) -> None:
-    """It stays mounted until its last user exits, and unmounting deletes nothing."""
+    """It stays mounted until the last task that mounts it exits, and unmounting deletes nothing."""
 
     async def scenario() -> None:
         point, _ = await asyncio.gather(*(points.mount_volume(task, "data", disk) for task in "ab"))

@@ -212,7 +212,7 @@ def test_redeploy_resumes_paused_update() -> None:
     run(scenario())
 
 
-def test_config_change_updates_its_users() -> None:
+def test_config_change_updates_the_services_that_use_it() -> None:
     """A changed config keeps its name and updates its services. The old content is deleted once unused."""
 
     async def scenario() -> None:

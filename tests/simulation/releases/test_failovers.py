@@ -282,7 +282,7 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
     ],
     ids=["paused", "waiting", "updating", "idle", "pod", "stopped"],
 )
-def test_the_users_follow_the_data(shape: Shape, before: ops.Operation) -> None:
+def test_the_tasks_follow_the_data(shape: Shape, before: ops.Operation) -> None:
     """A good release serves afterwards, whatever the service was doing."""
     after = [] if isinstance(before, ops.Maintain) else [OUTAGE]
     story = play(shape, ops.Deploy(), ops.Wait(90), before, *after)

@@ -166,7 +166,7 @@ def test_a_rollback_is_admitted_like_an_update() -> None:
 
 
 def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
-    """The other stack's next task could not start without it. The secret goes with its last user."""
+    """The other stack's next task could not start without it. The secret goes with the last service that uses it."""
 
     async def as_deployer(cluster: SimulatedCluster, owner: StackSpec) -> None:
         dave = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team="shop")

@@ -65,7 +65,7 @@ async def deploy(cluster: TeamCluster, spec: StackSpec, **fields: object) -> str
 
 @with_teams
 async def test_a_backup_needs_a_target_and_one_local_copy(cluster: TeamCluster) -> None:
-    """The order in which the policy and its users arrive does not matter."""
+    """The order in which the policy and the services that mount the volume arrive does not matter."""
     with pytest.raises(FailedPrecondition, match="no backup target"):
         await deploy(cluster, shop())
     with pytest.raises(FailedPrecondition, match="no backup target"):

@@ -88,7 +88,7 @@ async def test_no_conversion_confirms_a_claim(harness: Harness) -> None:
 
 @with_pools
 async def test_a_claim_gets_no_standby(pools: Pools) -> None:
-    """It could fill the pool of another node, and a failover would give its data to the users. The status says why."""
+    """It could fill the pool of another node, and a failover would give its data to the tasks. The status says why."""
     cluster = pools.cluster
     await pools.deploy(database(volume=SLOTS), wait_s=0)
     await claim(cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
@@ -137,7 +137,7 @@ async def claim_before_first_start(harness: Harness) -> None:
 
 @with_target
 async def test_a_claim_of_a_node_that_is_down_lifts_no_constraint(harness: Harness) -> None:
-    """No replica depends on the claimed copy, so any node seems to suit its users."""
+    """No replica depends on the claimed copy, so any node seems to suit the tasks that mount it."""
     await claim_before_first_start(harness)
     with patch.object(restores, "node_is_up", return_value=False):
         assert await restore(harness, "shop_new") == ["node2"]

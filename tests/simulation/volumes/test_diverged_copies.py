@@ -62,7 +62,7 @@ def state(cluster: SimulatedCluster, node: str = "node2", volume: str = "data") 
     return copies(cluster, volume)[node][0]
 
 
-def global_user() -> ServiceSpec:
+def global_service() -> ServiceSpec:
     spec = database("agent")
     getattr(spec.mode, "global").SetInParent()
     return spec
@@ -146,7 +146,7 @@ async def test_no_task_takes_over_an_orphaned_copy(cluster: SimulatedCluster) ->
     await set_node2(cluster, "ACTIVE")
     anywhere = database("cache", 3)
     anywhere.task.placement.ignore_volume_location = True
-    await cluster.apply(stack(database(), global_user(), anywhere))
+    await cluster.apply(stack(database(), global_service(), anywhere))
     await asyncio.sleep(10)
     assert (state(cluster), cluster.agents[2].running()) == (ORPHANED, [])
     (waiting,) = (task for task in tasks(cluster, "agent") if task.node_id == "node2")
@@ -159,7 +159,7 @@ async def test_no_task_takes_over_an_orphaned_copy(cluster: SimulatedCluster) ->
 @simulated
 async def test_a_global_task_continues_with_the_copy_of_a_host_that_joins_again(cluster: SimulatedCluster) -> None:
     """The copies of the service's other tasks have not taken its place."""
-    spec = global_user()
+    spec = global_service()
     spec.task.container.mounts[0].source = "own"
     spec.task.placement.constraints.append("node.id!=node1")
     await cluster.apply(stack(spec))
@@ -174,11 +174,11 @@ async def test_a_global_task_continues_with_the_copy_of_a_host_that_joins_again(
 
 
 @pytest.mark.parametrize("is_imported", [True, False])
-def test_a_host_joins_again_while_only_a_global_user_runs(*, is_imported: bool) -> None:
+def test_a_host_joins_again_while_only_a_global_service_runs(*, is_imported: bool) -> None:
     """The service that is scaled to 0 would later start on any of the copies, without a warning."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        agent, idle = global_user(), database("idle", 0)
+        agent, idle = global_service(), database("idle", 0)
         agent.task.placement.constraints.append("node.id==node0")
         for spec in (agent, idle):
             spec.task.container.mounts[0].source = "own"
@@ -198,7 +198,7 @@ def test_two_hosts_join_again_before_a_task_starts(*, is_global: bool) -> None:
     """Each task of a global service has its own data. For any other service, the user has to choose a copy."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        spec = global_user() if is_global else database("agent")
+        spec = global_service() if is_global else database("agent")
         spec.task.container.mounts[0].source = "own"
         spec.task.placement.constraints.append("node.labels.ready==yes")
         await cluster.apply(stack(spec))
@@ -315,7 +315,7 @@ def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_i
         cluster.agents[1].volumes.volumes.add(name="data", is_kept=True)
         sole = cluster.agents[1].volumes.volumes.add(name="sole", is_kept=True)
         await restart_leader(cluster)
-        await cluster.apply(stack(database(), global_user()))
+        await cluster.apply(stack(database(), global_service()))
         await asyncio.sleep(10)
         assert state(cluster, "node1") == (DIVERGED if is_imported else ORPHANED)
         assert not cluster.agents[1].running()
@@ -350,7 +350,10 @@ def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
 
 @pytest.mark.parametrize("target", ["vpn", "proxy"])
 def test_a_pod_follows_the_volume_of_its_sidecar(target: str) -> None:
-    """The move does not stop the other members, which have no volume. It returns when the volume's user runs again."""
+    """The move does not stop the other members, which have no volume.
+
+    It returns when the task that mounts the volume runs again.
+    """
 
     async def scenario(cluster: SimulatedCluster) -> None:
         sidecars = [service("proxy", 1), database()]

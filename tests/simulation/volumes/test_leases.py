@@ -27,7 +27,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, S
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_rpc.errors import OrchError, Unavailable
 from support.simulation.cluster import stack
-from support.simulation.lease_harness import OLD, STANDBY, VOLUME, LeaseHarness, leased, new_user, now_s
+from support.simulation.lease_harness import OLD, STANDBY, VOLUME, LeaseHarness, leased, new_controller, now_s
 from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
 from support.simulation.volume_harness import database
@@ -54,18 +54,18 @@ def trouble(harness: LeaseHarness) -> str:
 
 @simulated
 async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(harness: LeaseHarness) -> None:
-    """When the node returns, its users stay fenced, and its mark goes with the last of them."""
+    """When the node returns, its tasks stay fenced, and its mark goes with the last of them."""
     harness.cut()
     await asyncio.sleep(55)
     assert harness.answers()
     await asyncio.sleep(15)
     assert (harness.answers(), harness.copy.state) == (False, CURRENT)
-    assert "the lease of volume data has ended" in harness.users[0].tracker.status.notice
+    assert "the lease of volume data has ended" in harness.controllers[0].tracker.status.notice
     await asyncio.sleep(20)
     assert harness.copy.state == DIVERGED
     harness.connect()
     await asyncio.sleep(20)
-    harness.users.clear()
+    harness.controllers.clear()
     await asyncio.sleep(20)
     requests = harness.requests
     await asyncio.sleep(60)
@@ -91,7 +91,7 @@ async def test_a_leader_without_a_quorum_renews_nothing(harness: LeaseHarness) -
     assert not harness.answers()
     harness.engine.has_quorum = True
     await asyncio.sleep(2)
-    tracker = harness.users[0].tracker
+    tracker = harness.controllers[0].tracker
     assert (harness.answers(), tracker.status.notice) == (True, "")
     assert tracker.frozen_s() > 0
 
@@ -183,8 +183,8 @@ async def test_a_daemon_that_was_killed_neither_ends_nor_extends_the_lease(harne
     """A task that it starts without a leader has the same deadline, and none if the deadline is unknown."""
     deadline_s = harness.fences["first"]
     harness.start_daemon()
-    harness.users.append(new_user("second"))
-    await harness.node.fence_before_start(harness.users[-1])
+    harness.controllers.append(new_controller("second"))
+    await harness.node.fence_before_start(harness.controllers[-1])
     await asyncio.sleep(1)
     assert harness.fences == {"first": deadline_s, "second": deadline_s}
     (harness._folder / "saved").unlink()
@@ -272,11 +272,11 @@ async def test_the_lease_follows_the_policy_and_the_managers(harness: LeaseHarne
 @simulated
 async def test_a_task_that_could_lift_its_fence_is_refused(harness: LeaseHarness) -> None:
     """If it runs already, for example in an old revision, the copy does not count as leased."""
-    user = new_user("second")
-    user.task.spec.container.cap_add.append("NET_ADMIN")
-    harness.users.append(user)
+    controller = new_controller("second")
+    controller.task.spec.container.cap_add.append("NET_ADMIN")
+    harness.controllers.append(controller)
     with pytest.raises(TaskFailure, match="db has cap_add NET_ADMIN"):
-        await harness.node.fence_before_start(user)
+        await harness.node.fence_before_start(controller)
     harness.start_daemon()
     harness.connect()
     await asyncio.sleep(70)
@@ -287,9 +287,9 @@ async def test_a_task_that_could_lift_its_fence_is_refused(harness: LeaseHarness
 async def test_a_pod_has_one_fence(harness: LeaseHarness) -> None:
     """It is in the namespace of the main task, even for the sidecar of a sidecar."""
     for name, target in (("second", "first"), ("third", "second")):
-        harness.users.append(new_user(name))
-        harness.users[-1].task.target_task_id = target
-        await harness.node.fence_before_start(harness.users[-1])
+        harness.controllers.append(new_controller(name))
+        harness.controllers[-1].task.target_task_id = target
+        await harness.node.fence_before_start(harness.controllers[-1])
     assert list(harness.fences) == ["first"]
 
 
@@ -305,11 +305,11 @@ async def disturb(harness: LeaseHarness) -> None:
         harness.start_daemon()
 
     async def start_task() -> None:
-        harness.users[1:] = [new_user(f"task{now_s()}")]
-        harness.fences[harness.users[1].task.id] = 0  # it has no process yet
-        await harness.node.fence_before_start(harness.users[1])
+        harness.controllers[1:] = [new_controller(f"task{now_s()}")]
+        harness.fences[harness.controllers[1].task.id] = 0  # it has no process yet
+        await harness.node.fence_before_start(harness.controllers[1])
         if not harness.node._until_ms:
-            harness.fences[harness.users[1].task.id] = math.inf
+            harness.fences[harness.controllers[1].task.id] = math.inf
 
     def set_link() -> None:
         harness.delay_s = harness.rng.choice((0.01, 0.01, 2, 40))

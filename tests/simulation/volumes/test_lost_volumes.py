@@ -1,4 +1,4 @@
-"""Data that is lost with its node stays on record, and its users wait until it is restored or given up."""
+"""Data that is lost with its node stays on record, and its tasks wait until it is restored or given up."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def back_up(cluster: SimulatedCluster, name: str) -> None:
 
 
 @simulated
-async def test_users_wait_until_the_volume_is_given_up(cluster: SimulatedCluster) -> None:
+async def test_tasks_wait_until_the_volume_is_given_up(cluster: SimulatedCluster) -> None:
     """So does a service of a later deploy. Creating the volume does not end the loss."""
     api = client(cluster)
     assert "volume data is lost with node2, and shop_db will wait" in await destroy_node2(cluster)

@@ -13,7 +13,7 @@ from support.simulation.volume_harness import simulated, tasks
 
 
 @simulated
-async def test_a_restore_ends_the_backoff_of_rejected_users(cluster: SimulatedCluster) -> None:
+async def test_a_restore_ends_the_backoff_of_rejected_tasks(cluster: SimulatedCluster) -> None:
     """The node has rejected them throughout the restore, so their next attempt would be minutes away."""
 
     def reject(transaction: Transaction) -> None:

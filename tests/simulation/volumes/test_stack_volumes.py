@@ -71,8 +71,8 @@ async def test_own_volumes_go_and_external_ones_stay(cluster: SimulatedCluster) 
 
 
 @simulated
-async def test_a_volume_with_another_user_stays(cluster: SimulatedCluster) -> None:
-    """The user may arrive after the question, have no task, or need it only for a rollback."""
+async def test_a_volume_that_another_service_mounts_stays(cluster: SimulatedCluster) -> None:
+    """That service may arrive after the question, have no task, or need it only for a rollback."""
     await deploy(cluster, "app", "app_data")
     listed = await client(cluster).stacks.volumes("app")
     await remove(cluster)

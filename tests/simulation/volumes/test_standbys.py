@@ -122,7 +122,7 @@ async def test_a_node_that_is_down_for_long_is_replaced(pools: Pools) -> None:
 @long
 @with_pools
 async def test_it_follows_the_placement(pools: Pools) -> None:
-    """A change of the users or the nodes replaces it at once, whatever the period. If nothing suits, it stays."""
+    """A change of the services or the nodes replaces it at once, whatever the period. If nothing suits, it stays."""
     service = database()
     await pools.deploy(service, period_s=86_400)
     service.task.placement.constraints.append("node.id!=node0")
@@ -284,7 +284,7 @@ async def test_a_slow_receiver_holds_up_no_other(pools: Pools) -> None:
 
 @long
 @with_pools
-async def test_a_node_without_room_for_the_users_is_better_than_none(pools: Pools) -> None:
+async def test_a_node_without_room_for_the_tasks_is_better_than_none(pools: Pools) -> None:
     """Room can be made after the loss of a node, but a standby cannot. The record says what is lacking."""
     service, filler = database(), service_spec("filler", 2)
     filler.task.placement.constraints.append("node.id!=node2")

@@ -162,7 +162,7 @@ async def test_volumes_on_different_nodes_are_reported(cluster: SimulatedCluster
 
 
 @simulated
-async def test_new_volumes_go_where_their_later_users_can_follow(cluster: SimulatedCluster) -> None:
+async def test_new_volumes_go_where_their_later_tasks_can_follow(cluster: SimulatedCluster) -> None:
     """A service that starts late does not find its volumes apart, or on a node that it must not use."""
     early = [database("a", volume="a"), database("b", volume="b"), database("c", volume="c")]
     for replicas in (0, 1):
@@ -238,7 +238,7 @@ async def test_a_listing_shows_the_copies_of_an_unreachable_node(cluster: Simula
     request = control.CallNodesRequest(call=NodeCall(volume_list=VolumeListCall()))
     answers = (await cluster.manager.control.CallNodes(request, None)).answers
     (volume,) = (volume for answer in answers for volume in answer.result.volume_list.volumes)
-    assert (volume.is_unseen, volume.state, volume.users) == (True, CURRENT, ["shop_db.1"])
+    assert (volume.is_unseen, volume.state, volume.needed_by) == (True, CURRENT, ["shop_db.1"])
     await cluster.manager.control.objects.remove(
         control.RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True)
     )

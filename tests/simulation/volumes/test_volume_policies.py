@@ -138,7 +138,7 @@ def with_harness(scenario: Callable[[Harness], Awaitable[None]]) -> Callable[[],
 async def test_a_copy_follows_its_policy_in_both_directions(harness: Harness) -> None:
     """The deploy says so first. A rollback and the removal of the stack convert nothing."""
     first, second, third = await harness.deploy(shop(data=STANDBY))
-    assert ("asynchronous" in first, "35 to 50 %" in second, "users are stopped" in third) == (True, True, True)
+    assert ("asynchronous" in first, "35 to 50 %" in second, "tasks are stopped" in third) == (True, True, True)
     assert harness.copy().is_subvolume
     task_id = harness.task_id()
     assert not await harness.deploy(shop(data=STANDBY))
@@ -154,7 +154,7 @@ async def test_a_copy_follows_its_policy_in_both_directions(harness: Harness) ->
 
 
 @with_harness
-async def test_a_failure_stops_the_users_at_most_once(harness: Harness) -> None:
+async def test_a_failure_stops_the_tasks_at_most_once(harness: Harness) -> None:
     """A lack of room stops nobody, and is retried. After a stop, not even a new leader tries again, but a user can."""
     task_id = harness.task_id()
     harness.is_full = harness.damages = True
@@ -182,7 +182,7 @@ async def test_a_failure_stops_the_users_at_most_once(harness: Harness) -> None:
 @pytest.mark.long
 @with_harness
 async def test_a_conversion_waits_for_a_release_and_for_its_node(harness: Harness) -> None:
-    """The stop could fail another service's release, and a paused node would not start the users again."""
+    """The stop could fail another service's release, and a paused node would not start the tasks again."""
     task_id = harness.task_id()
     await harness.deploy(shop(database(), web := database("web", volume="files"), data={}))
     web.task.container.image, web.update.monitor_ms = "web:2", 60_000

@@ -117,7 +117,7 @@ async def test_a_group_comes_from_one_moment_to_a_node_that_is_up(cluster: Simul
 
 
 @simulated
-async def test_lost_volumes_return_to_one_node_that_suits_their_users(cluster: SimulatedCluster) -> None:
+async def test_lost_volumes_return_to_one_node_that_suits_their_tasks(cluster: SimulatedCluster) -> None:
     """That also holds if they were saved separately."""
     spec = database()
     spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
@@ -178,7 +178,7 @@ async def test_a_backup_from_the_future_is_restored_only_on_request(cluster: Sim
 
 
 @simulated
-async def test_a_move_has_succeeded_even_if_its_users_do_not_start(cluster: SimulatedCluster) -> None:
+async def test_a_move_has_succeeded_even_if_its_tasks_do_not_start(cluster: SimulatedCluster) -> None:
     """An error would suggest that the data is still on the old node."""
     cluster.agents[1].behaviour = Behaviour(fail_starting=1)
     request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node1")
@@ -229,7 +229,7 @@ async def test_only_a_copy_in_use_replaces_an_archive(cluster: SimulatedCluster)
 
 @simulated
 async def test_a_restore_waits_until_the_scheduler_has_looked_again(cluster: SimulatedCluster) -> None:
-    """That a user found no node before the switch says nothing, however slow the scheduler is."""
+    """That a task found no node before the switch says nothing, however slow the scheduler is."""
     await lose_node2(cluster, is_removed=True)
     with patch.object(Scheduler, "has_work", return_value=False), patch.object(Scheduler, "step", return_value=None):
         restoring = asyncio.create_task(restore(cluster, [saved()], target="node1"))

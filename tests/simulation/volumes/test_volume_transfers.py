@@ -1,4 +1,4 @@
-"""The leader's part of moves and imports: checks, stopping and restarting users, and abandoned holds."""
+"""The leader's part of moves and imports: checks, stopping and restarting tasks, and abandoned holds."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def move(cluster: SimulatedCluster) -> None:
 
 
 @simulated
-async def test_every_kind_of_user_stops_and_follows_the_data(cluster: SimulatedCluster) -> None:
+async def test_every_kind_of_task_stops_and_follows_the_data(cluster: SimulatedCluster) -> None:
     """That needs no restart policy, uses no attempt and creates no version."""
     job = database("job")
     job.mode.replicated_job.total_completions = job.mode.replicated_job.max_concurrent = 1
@@ -87,7 +87,7 @@ async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> N
 
 @simulated
 async def test_a_new_leader_releases_the_holds_of_the_old_one(cluster: SimulatedCluster) -> None:
-    """The users start again without a command, an unfinished import leaves no record, and a late switch fails."""
+    """The tasks start again without a command, an unfinished import leaves no record, and a late switch fails."""
     with holds(cluster).operation() as operation:
         await holds(cluster).take(MOVE, operation)
         await holds(cluster).take(Plan("cannot import", ("new",), "node0", "node0", force=False), operation)
@@ -111,7 +111,7 @@ async def test_an_import_is_refused_if_the_data_has_left_during_the_upload(clust
 
 @simulated
 async def test_the_disk_of_a_current_copy_does_not_call_it_stale(cluster: SimulatedCluster) -> None:
-    """Such a note would cost the users their data when the host joins again as a new node."""
+    """Such a note would cost the tasks their data when the host joins again as a new node."""
     old, new = (cluster.agents[number].volumes.volumes.add(name="data") for number in (2, 1))
     await move(cluster)
     assert (old.stale_below, new.stale_below) == (1, 0)
@@ -150,7 +150,7 @@ async def test_a_move_lets_a_polling_proxy_notice(cluster: SimulatedCluster) -> 
 
 
 @simulated
-async def test_the_users_must_fit_on_the_target(cluster: SimulatedCluster) -> None:
+async def test_the_tasks_must_fit_on_the_target(cluster: SimulatedCluster) -> None:
     """Constraints count even while the service is scaled to 0, and reservations while it runs."""
     await deploy(cluster, database(replicas=0, on="node2"))
     with pytest.raises(FailedPrecondition, match=r"shop_db cannot run on node1.*node.id==node2"):
@@ -166,7 +166,7 @@ async def test_the_users_must_fit_on_the_target(cluster: SimulatedCluster) -> No
 
 @simulated
 async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) -> None:
-    """That includes those of the other users of these volumes, but not the copies of a global service."""
+    """That includes those of the other services that mount these volumes, but not the copies of a global service."""
     both, archiver, agent = database(), database("archiver", volume="wal"), database("agent", volume="state")
     both.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
     archiver.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="old", target="/old")

@@ -52,17 +52,17 @@ class QuorumEngine(MemoryEngine):
 
 
 @dataclass
-class User:
+class Controller:
     task: objects.Task
     tracker: StatusTracker
     has_network: bool = True
 
 
-def new_user(task_id: str) -> User:
+def new_controller(task_id: str) -> Controller:
     task = objects.Task(id=task_id, service_name="db")
     tracker = StatusTracker(task, lambda *_: None, record=None, existing=None)
     tracker.advance(TASK_STATE_RUNNING, "started")
-    return User(task, tracker)
+    return Controller(task, tracker)
 
 
 class LeaseHarness:
@@ -73,7 +73,7 @@ class LeaseHarness:
         self.clock = LoopClock(asyncio.get_running_loop())
         self.log = SharedLog()
         self.store = Store(self._make_engine, clock_unix_ms=self.clock.unix_ms)
-        self.users = [new_user("first")]
+        self.controllers = [new_controller("first")]
         #: Until when each task's packets pass. One that is not listed has no fence.
         self.fences: dict[str, float] = {}
         #: How long a message travels in each direction.
@@ -157,8 +157,8 @@ class LeaseHarness:
     # ---- the node ------------------------------------------------------------------------------------
 
     def answers(self) -> bool:
-        """Returns whether a user on the old node can answer."""
-        return any(self.fences.get(user.task.id, math.inf) > now_s() for user in self.users)
+        """Returns whether a task on the old node can answer."""
+        return any(self.fences.get(controller.task.id, math.inf) > now_s() for controller in self.controllers)
 
     async def call(self, _operation: str, fields: Mapping[str, Any], **_: Any) -> None:
         """Stands in for the network process."""
@@ -176,7 +176,7 @@ class LeaseHarness:
             self._folder / "marks",
             self._folder / "saved",
             self,  # type: ignore[arg-type]
-            users=lambda: self.users,
+            controllers=lambda: self.controllers,
             named_volumes=lambda _task: frozenset({VOLUME}),
             adopted=lambda: asyncio.sleep(0),
         )

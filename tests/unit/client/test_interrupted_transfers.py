@@ -59,6 +59,6 @@ def test_a_drain_continues_with_the_remaining_volumes() -> None:
 
 
 def test_a_restore_is_not_repeated() -> None:
-    """It may have succeeded, and its users may have written since."""
+    """It may have succeeded, and the volume's tasks may have written since."""
     with pytest.raises(Unavailable, match="was interrupted"):
         transferred("RESTORE", [STOPPING, LOST])

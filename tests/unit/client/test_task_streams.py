@@ -142,9 +142,9 @@ def test_leaving_the_block_releases_readers_and_writers(tmp_path: Path) -> None:
 
     async def scenario(tasks: orch.Tasks) -> None:
         async with tasks.spawn("deaf", ["cat"], stdin=True) as process:
-            users = asyncio.gather(process.wait(), process.write(bytes(10**8)), return_exceptions=True)
+            calls = asyncio.gather(process.wait(), process.write(bytes(10**8)), return_exceptions=True)
             await asyncio.sleep(0)
-        assert [type(error) for error in await users] == [orch.Cancelled, orch.Cancelled]
+        assert [type(error) for error in await calls] == [orch.Cancelled, orch.Cancelled]
 
     check(tmp_path, scenario)
 

@@ -52,33 +52,33 @@ class TaskFreezer:
         self._named_volumes = named_volumes
 
     async def run_frozen(self, volumes: Sequence[str], work: Callable[[], Awaitable[None]], max_pause_ms: int) -> Pause:
-        """Runs `work` while no task can write to the volumes. If none of their users runs, it may take any time.
+        """Runs `work` while no task can write to the volumes. If no task that mounts them runs, it may take any time.
 
         Raises:
             VolumeError: the tasks could not be frozen, or were thawed before the work was done.
         """
 
-        def is_user(task: Task) -> bool:
+        def mounts_volumes(task: Task) -> bool:
             return not self._named_volumes(task).isdisjoint(volumes)
 
         if not self._worker.has_adopted_tasks:
             raise VolumeError("the node is still starting", "try again")
         try:
             async with asyncio.timeout(defaults.SNAPSHOT_TURN_MS / 1000):
-                await self._gate.wait_until_idle(is_user)
+                await self._gate.wait_until_idle(mounts_volumes)
         except TimeoutError:
             why = "a task that mounts the volume is still starting, stopping or receiving files"
             raise VolumeError(why, "try again when it has finished") from None
-        with self._gate.closed(is_user), ExitStack() as trackers:
+        with self._gate.closed(mounts_volumes), ExitStack() as trackers:
             began_s = time.monotonic()
             controllers = self._worker.controllers.values()
-            users = [each for each in controllers if each.has_container and is_user(each.task)]
-            if not users:
+            mounting = [each for each in controllers if each.has_container and mounts_volumes(each.task)]
+            if not mounting:
                 await work()
                 return Pause(began_s, 0)
-            for user in users:
-                trackers.enter_context(user.tracker.frozen())
-            if not await self._finishes_frozen([user.task.id for user in users], work, max_pause_ms):
+            for controller in mounting:
+                trackers.enter_context(controller.tracker.frozen())
+            if not await self._finishes_frozen([controller.task.id for controller in mounting], work, max_pause_ms):
                 raise PauseTooLong(
                     f"the snapshot needs a longer pause than max_pause ({max_pause_ms / 1000:g}s), so the tasks were "
                     "thawed and nothing was saved",

@@ -22,7 +22,7 @@ class VolumeSnapshot:
     sizes: Mapping[str, int]
     #: All that was written before this `time.monotonic()` is included.
     taken_at_monotonic_s: float
-    #: How long the volumes' users were frozen.
+    #: How long the tasks that mount the volumes were frozen.
     pause_ms: int
 
 
@@ -36,7 +36,7 @@ class Snapshotter(Protocol):
 
         Args:
             volumes: the names of the volumes.
-            max_pause_ms: the longest time for which their users may be frozen. 0 is the default.
+            max_pause_ms: the longest time for which the tasks that mount them may be frozen. 0 is the default.
             progress: kept up to date until the snapshot is complete.
 
         Raises:

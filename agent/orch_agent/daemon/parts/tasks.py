@@ -53,7 +53,7 @@ def create_task_context(
         volumes=stores.volumes,
         containers=stores.containers,
         mount_points=stores.mount_points,
-        volume_users=stores.in_use.volume_users,
+        mounting_tasks=stores.in_use.used_by,
         logs=stores.logs,
     )
     mounter = TaskMounter(
@@ -82,7 +82,7 @@ def create_task_context(
         options.state_dir / "volumes" / ".leased",
         options.run_dir / "leases.json",
         network.link,
-        users=lambda: worker().controllers.values(),  # noqa: PLW0108 -- the worker is created later
+        controllers=lambda: worker().controllers.values(),  # noqa: PLW0108 -- the worker is created later
         named_volumes=stores.in_use.named_volumes,
         adopted=lambda: worker().wait_until_adopted(),
     )

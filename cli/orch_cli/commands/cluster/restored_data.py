@@ -118,7 +118,9 @@ def _without_backup(volume: LocalVolume) -> str:
     if volume.last_backup_unix_ms:
         moment = format_time(volume.last_backup_unix_ms)
         return f"volume {name}: its backups ended at {moment}; to use the last one: orch volume restore {name}"
-    return f"volume {name}: it has no backup, and its users wait; to start them empty: orch volume rm {name}"
+    return (
+        f"volume {name}: it has no backup, and the tasks that mount it wait; to start them empty: orch volume rm {name}"
+    )
 
 
 def _gaps_of(service: Service, nodes: Sequence[Node]) -> Iterator[str]:

@@ -33,11 +33,11 @@ async def system_df(request: ApiRequest) -> web.Response:
     usages = {usage.kind: usage for usage in measured.usages}
     images = await node_images(backend)
     containers = await _containers(request, ContainerSizes(measured, images))
-    users = Counter(container["ImageID"] for container in containers)
+    references = Counter(container["ImageID"] for container in containers)
     sizes = usages["Local Volumes"].item_bytes
     lists = {
         "image": [
-            image_summary_document(image, request.version, shared_size=True) | {"Containers": users[image.id]}
+            image_summary_document(image, request.version, shared_size=True) | {"Containers": references[image.id]}
             for image in images
         ],
         "container": containers,

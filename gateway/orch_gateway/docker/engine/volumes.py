@@ -26,7 +26,7 @@ async def list_volumes(request: ApiRequest) -> web.Response:
     dangling = filters.flag("dangling")
 
     def matches(volume: LocalVolume) -> bool:
-        is_unused = not (volume.used_by or volume.users)
+        is_unused = not (volume.used_by or volume.needed_by)
         return (
             dangling in (None, is_unused)
             and filters.equals("driver", volume.driver)

@@ -6,7 +6,7 @@ import { call, useCall } from "./socket.js";
 import { isLive, named, nodes, services } from "./state.js";
 import { html, useState } from "./vendor/preact.js";
 
-const USERS_SHOWN = 4;
+const TASKS_SHOWN = 4;
 const COLUMNS = [
   "volume", "node", "state", ["size", "num"], "last backup", "standby", "used by",
   ["advice", "sr"], ["action", "sr"],
@@ -36,22 +36,22 @@ function adviceFor({ name, node, state, damage, type, backup, standby }) {
   const advice = {
     stale: ["Its data has moved to another node. To free its space:", remove],
     diverged: ["It was replaced, but may have newer data. To save that:", save],
-    orphaned: ["Its users continued without it. To save its data:", save],
+    orphaned: ["Its tasks continued without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", restore],
-    lost: ["Its node was removed, and its users wait. To restore a backup:", restore],
+    lost: ["Its node was removed, and its tasks wait. To restore a backup:", restore],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
-    held: ["A move, a conversion, an import or a restore is using it, and its users wait."],
+    held: ["A move, a conversion, an import or a restore is using it, and its tasks wait."],
   };
   return advice[state] ?? [damage || (type && `It mounts a file system of the type ${type}.`)];
 }
 
-function Users({ users }) {
-  const linked = users.slice(0, USERS_SHOWN).map((user, index) => {
-    const service = named(services, user) ?? named(services, user.replace(/\.[^.]*$/, ""));
-    return html`${index > 0 && ", "}${service ? html`<a href=${link("services", service.name)}>${user}</a>` : user}`;
+function UsedBy({ tasks }) {
+  const linked = tasks.slice(0, TASKS_SHOWN).map((task, index) => {
+    const service = named(services, task) ?? named(services, task.replace(/\.[^.]*$/, ""));
+    return html`${index > 0 && ", "}${service ? html`<a href=${link("services", service.name)}>${task}</a>` : task}`;
   });
-  if (!users.length) return html`<span class="dim">no users</span>`;
-  return html`${linked}${users.length > USERS_SHOWN && ` and ${users.length - USERS_SHOWN} more`}`;
+  if (!tasks.length) return html`<span class="dim">no tasks</span>`;
+  return html`${linked}${tasks.length > TASKS_SHOWN && ` and ${tasks.length - TASKS_SHOWN} more`}`;
 }
 
 function Standby({ copy: { standby, wantsStandby } }) {
@@ -71,7 +71,7 @@ function Copy({ copy, size, isFirst }) {
     <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
     <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">no backup</span>`}</td>
     <td><${Standby} copy=${copy} /></td>
-    <td><${Users} users=${copy.users} /></td>
+    <td><${UsedBy} tasks=${copy.used_by} /></td>
     <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
     <td class="end">
       ${copy.canRestore && html`<${ActionButton} action="restore-volume" name=${copy.name} label="Restore" />`}

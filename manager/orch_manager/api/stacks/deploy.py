@@ -220,12 +220,14 @@ class DeploymentPlanner:
         stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
         if stack is not None and stack.pending_delete:
             why = "it is being removed"
-            users = pruning.outside_users(self._reader, stack.id)
+            dependents = pruning.outside_dependents(self._reader, stack.id)
             for kind in (Network, Secret, Config):
                 for item in self._reader.find(kind, stack_id=stack.id):
-                    if item.id in users:
-                        why += f", but {users[item.id]} still uses its {label_of(kind)} {name_of(item)}"
-                        raise FailedPrecondition(self._what, why, "remove that user, or let it use another one")
+                    if item.id in dependents:
+                        why += f", but {dependents[item.id]} still uses its {label_of(kind)} {name_of(item)}"
+                        raise FailedPrecondition(
+                            self._what, why, "remove that service or container, or let it use another one"
+                        )
             raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
         release = stack.current.number if stack is not None else 0
         if self._request.if_absent and stack is not None:

@@ -306,16 +306,16 @@ class StackParts:
     def prune(self, kept_service_ids: Collection[str]) -> None:
         """Marks the networks, secrets and configs that are no longer in the file, unless a kept service uses them."""
         stack_id = self._result.stack_id
-        users = pruning.outside_users(self._reader, stack_id, kept_service_ids)
+        dependents = pruning.outside_dependents(self._reader, stack_id, kept_service_ids)
         marked: list[Network | Secret | Config] = [
             *pruning.marked_networks(self._reader, stack_id, self.networks),
             *pruning.marked_contents(self._reader.find(Secret, stack_id=stack_id), self._secrets),
             *pruning.marked_contents(self._reader.find(Config, stack_id=stack_id), self._configs),
         ]
         for item in marked:
-            if item.id in users:
+            if item.id in dependents:
                 what = f"{SCHEMA[type(item)].label} {item.spec.annotations.name}"
-                self._result.warnings.append(f"{what} is not removed: {users[item.id]} uses it")
+                self._result.warnings.append(f"{what} is not removed: {dependents[item.id]} uses it")
             else:
                 self._result.updates.append(item)
                 self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)

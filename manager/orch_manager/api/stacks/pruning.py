@@ -66,13 +66,13 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
         yield marked(item, keep_for_rollback=True)
 
 
-def outside_users(reader: StoreReader, stack_id: str, kept_service_ids: Collection[str] = ()) -> dict[str, str]:
-    """Names a user for each object ID that other stacks use, or the one-off containers or kept services of this one."""
-    users = {}
+def outside_dependents(reader: StoreReader, stack_id: str, kept_service_ids: Collection[str] = ()) -> dict[str, str]:
+    """Names a dependent for each object ID in use by another stack, or by a one-off or kept service of this stack."""
+    dependents = {}
     for service in reader.all(Service):
         is_one_off = service.spec.task.standalone.like_service_id
         is_outside = service.stack_id != stack_id or is_one_off or service.id in kept_service_ids
         if is_outside and not service.pending_delete:
             for object_id in used_ids(service.spec) | kept_secret_ids(service):
-                users[object_id] = mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
-    return users
+                dependents[object_id] = mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
+    return dependents

@@ -41,7 +41,7 @@ class _Rules:
         self._name = name
         stack = next(iter(reader.find(Stack, name=name)), Stack())
         self._declared = declarations(stack)
-        self._users = _other_users(reader, stack.id)
+        self._reasons = _reasons_to_keep(reader, stack.id)
 
     def judge(self, volume: str, copies: dict[str, LocalVolume]) -> Iterator[StackVolume]:
         """Yields the decision for each of a volume's copies, which are given by node ID, if it concerns the stack."""
@@ -77,8 +77,8 @@ class _Rules:
             return "it has the data from before a restore"
         if self._is_external(volume):
             return "it is external"
-        if users := self._users.possible(volume):
-            return users[0]
+        if reasons := self._reasons.possible(volume):
+            return reasons[0]
         owner = owner_by_name(self._reader, Volume, volume)
         if owner != owner_by_name(self._reader, Stack, self._name):
             return f"it belongs to {describe_owner(owner)}"
@@ -114,13 +114,13 @@ def _creator(copy: LocalVolume) -> str:
     return copy.labels.get(NAMESPACE_LABEL, "")
 
 
-def _other_users(reader: StoreReader, stack_id: str) -> VolumePatterns[str]:
+def _reasons_to_keep(reader: StoreReader, stack_id: str) -> VolumePatterns[str]:
     """Describes who outside a stack needs each volume, whether or not they have a task now."""
     services = [each for each in reader.all(Service) if not stack_id or each.stack_id != stack_id]
     stacks = [each for each in reader.all(Stack) if each.id != stack_id]
-    users: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     for spec in restorable_specs(services, stacks):
-        users |= {pattern: f"a rollback of {spec.annotations.name} needs it" for pattern, _ in named_mounts(spec)}
+        reasons |= {pattern: f"a rollback of {spec.annotations.name} needs it" for pattern, _ in named_mounts(spec)}
     for service in services:
-        users |= {pattern: f"{name_of(service)} uses it" for pattern, _ in named_mounts(service.spec)}
-    return VolumePatterns(users)
+        reasons |= {pattern: f"{name_of(service)} uses it" for pattern, _ in named_mounts(service.spec)}
+    return VolumePatterns(reasons)

@@ -66,8 +66,8 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
             if not copy.volume.endswith(key):
                 continue
             old = copy.volume.removesuffix(key)
-            has_same_user = any(entry.service_name.removeprefix(old) in services for entry in copy.replicas)
-            is_left_over = has_same_user and not reader.find(Stack, name=old)
+            has_same_service = any(entry.service_name.removeprefix(old) in services for entry in copy.replicas)
+            is_left_over = has_same_service and not reader.find(Stack, name=old)
             if is_left_over and is_name_visible(reader, Volume, copy.volume):
                 yield f"volume {name} starts empty; to use the data of the removed stack {old}, set name: {copy.volume}"
                 break

@@ -40,7 +40,7 @@ class StackVolumeApi:
         what = f"cannot remove the volume {name}"
         listing, _ = await self._ask_nodes(name)
         copies = await self._judge_again(request, listing, what)
-        # Nothing slow may come between the decision and the call, or the volume could gain a user.
+        # Nothing slow may come between the decision and the call, or a new task could mount the volume.
         doomed = _deletable(copies)
         call = NodeCall(volume_remove=VolumeRemoveCall(name=name))
         responses = await self._calls.call_all([node for node in self._store.all(Node) if node.id in doomed], call)

@@ -131,9 +131,9 @@ class Import(Transfer):
                 if message is END_OF_STREAM:
                     raise Cancelled(self._what, "the client disconnected during the upload")
                 staged = await writer.step(end_of_data=True)
-                # The users have run until now, so a bad archive has cost no downtime.
+                # The tasks have run until now, so a bad archive has cost no downtime.
                 await self._check(plan)
-                replaced = await self._stop_users(plan, operation_id)
+                replaced = await self._stop_mounting_tasks(plan, operation_id)
                 is_empty = plan.source != plan.target and await self._is_unused_and_empty(name, plan.source)
                 await self._switch(plan, operation_id, [writer], is_source_empty=is_empty)
         await self._finish(plan, {name: staged.size_bytes}, replaced)

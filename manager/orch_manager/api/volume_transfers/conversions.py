@@ -1,6 +1,6 @@
 """Gives a copy the form that its policy asks for: a btrfs subvolume, or a plain directory.
 
-A conversion is a move to the same node. The leader retries one that fails while the users still run. One that has
+A conversion is a move to the same node. The leader retries one that fails while the tasks still run. One that has
 stopped them is marked on the copy, so that not even another leader stops them again: a person has to ask for it.
 """
 
@@ -44,8 +44,8 @@ from orch_support import loggers
 from orch_support.cancellation import CancellationGuard
 
 _log = loggers.get("volumes")
-#: The code of a failure after the users were stopped.
-_STOPPED_USERS: Final = "STOPPED_USERS"
+#: The code of a failure after the tasks were stopped. The value is stored, so it keeps its older wording.
+_STOPPED_TASKS: Final = "STOPPED_USERS"
 #: Each volume takes two of its node's transfers, and no caller gets all of those.
 _AT_ONCE: Final = defaults.VOLUME_TRANSFERS // 4
 _POLL_S: Final = 1.0
@@ -64,7 +64,7 @@ def is_conversion(reader: StoreReader, request: VolumeTransfer) -> bool:
 class Conversion(Move):
     """Converts a copy, and those that the same tasks need, so that they stop only once."""
 
-    #: The volumes for which it has stopped the users.
+    #: The volumes for which it has stopped the tasks.
     _marked: Sequence[str] = ()
 
     async def _run(self, context: Any, source: str, target: str) -> None:
@@ -85,7 +85,7 @@ class Conversion(Move):
                 interrupted = LastingFailure(why="it was interrupted", advice="its data is unchanged")
                 await self._record_failure(interrupted)
                 self._streams.say(f"Converting {', '.join(plan.volumes)} on {self._name(node_id)}")
-                replaced += await self._stop_users(plan, operation_id)
+                replaced += await self._stop_mounting_tasks(plan, operation_id)
                 sizes = {copy.volume: await self._copy(plan, copy) for copy in ends.copies}
                 await self._switch(plan, operation_id, [copy.writer for copy in ends.copies])
         await self._finish(plan, sizes, replaced)
@@ -110,7 +110,7 @@ class Conversion(Move):
         return pending[:_AT_ONCE]
 
     def _check_moment(self, reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
-        """Checks once more, just before the users stop."""
+        """Checks once more, just before the tasks stop."""
         _check_node(reader, plan, copies)
         for before in copies:
             copy = copy_on(reader, before.volume, plan.source) or VolumeCopy()
@@ -122,7 +122,7 @@ class Conversion(Move):
                 raise FailedPrecondition(plan.what, why, "let it finish, or roll it back")
 
     async def _record_failure(self, failure: LastingFailure) -> None:
-        failure.code = _STOPPED_USERS if self._marked else ""
+        failure.code = _STOPPED_TASKS if self._marked else ""
         node_id = resolve(self._store, Node, self._request.target).id
 
         def write(transaction: Transaction) -> None:
@@ -163,20 +163,20 @@ def _check_node(reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy]) -
     if not all(copy.is_subvolume for copy in copies) and (problem := pool_problem(node)):
         raise FailedPrecondition(plan.what, f"{name} has no btrfs: {problem}", "fix that, or move it to another node")
     reason = task_states.unschedulable_reason(node)
-    if reason and planning.users(reader, plan.volumes, node.id):
-        why = f"its users could not start again, because {name} is {reason}"
+    if reason and planning.mounting_tasks(reader, plan.volumes, node.id):
+        why = f"the tasks that mount it could not start again, because {name} is {reason}"
         raise FailedPrecondition(plan.what, why, "let the node take tasks")
 
 
 def _awaits_person(copy: VolumeCopy) -> bool:
-    return copy.conversion_failure.code == _STOPPED_USERS
+    return copy.conversion_failure.code == _STOPPED_TASKS
 
 
 def _releasing(reader: StoreReader, copy: VolumeCopy) -> Iterator[Service]:
-    """Yields the services in a release that a stop could fail: a copy's users, and the others of their stacks."""
+    """Yields the services whose release a stop could fail: those that mount a copy, and the rest of their stacks."""
     tasks = planning.dependents(reader, [copy.volume], copy.node_id)
-    for user in filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks})):
-        stack = reader.find(Service, stack_id=user.stack_id) if user.stack_id else [user]
+    for mounting in filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks})):
+        stack = reader.find(Service, stack_id=mounting.stack_id) if mounting.stack_id else [mounting]
         for service in stack:
             if service.rollout_phase in _UNFINISHED and not is_stopped(service) and not is_standalone(service):
                 yield service

@@ -33,7 +33,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchE
 
 
 async def fail_over(parts: LeaderParts, volume: str, *, snapshot_id: str = "") -> list[TransferredVolume]:
-    """Switches a volume's group to its standby without a client, and does not wait for the users to start.
+    """Switches a volume's group to its standby without a client, and does not wait for the tasks to start.
 
     Args:
         parts: the leader.
@@ -41,7 +41,7 @@ async def fail_over(parts: LeaderParts, volume: str, *, snapshot_id: str = "") -
         snapshot_id: accept only this snapshot.
 
     Raises:
-        OrchError: the users could not run there, or the failover was interrupted.
+        OrchError: the tasks could not run there, or the failover was interrupted.
     """
     request = VolumeTransfer(
         kind=VolumeTransfer.KIND_FAILOVER, name=volume, snapshot_id=snapshot_id, force=not snapshot_id
@@ -168,7 +168,7 @@ class Failover(Move):
         """A person has seen them in the plan, and can mend them afterwards, for example with a move."""
 
     async def _obstacles(self, plan: Plan) -> list[str]:
-        """Returns why the users would still wait after the failover."""
+        """Returns why the tasks would still wait after the failover."""
         found = []
         try:
             await self._read(planning.check_target, plan)
@@ -196,11 +196,11 @@ class Failover(Move):
                     raise FailedPrecondition(plan.what, why, "to move the volume without any loss, repeat the command")
                 # The end of a lease takes a while, in which a node that was shut down may have run again.
                 self._require_consent(plan, await self._read(standby_group, plan.what, plan.volumes[0]))
-                replaced = await self._stop_users(plan, operation_id)
+                replaced = await self._stop_mounting_tasks(plan, operation_id)
                 await self._switch(plan, operation_id, writers)
         for name in plan.volumes:
             await self._report(plan, _result(plan, name))
-        await self._wait_for_users(plan, replaced)
+        await self._wait_for_mounting_tasks(plan, replaced)
 
     def _require_consent(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
         request = self._request
@@ -218,7 +218,7 @@ class _Unattended(Failover):
         if found := await self._obstacles(plan):
             raise FailedPrecondition(plan.what, found[0], f"to continue anyway: orch volume failover {plan.volumes[0]}")
 
-    async def _wait_for_users(self, *_: Any) -> None:
+    async def _wait_for_mounting_tasks(self, *_: Any) -> None:
         pass
 
 

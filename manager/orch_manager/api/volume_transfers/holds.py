@@ -1,6 +1,6 @@
-"""Takes copies from their users for a move or an import, and gives them back whatever happens.
+"""Takes copies from the tasks that mount them for a move or an import, and gives them back whatever happens.
 
-Each user is stopped and replaced in the write that holds the copy. The replacement waits for the hold to end, so no
+Each task is stopped and replaced in the write that holds the copy. The replacement waits for the hold to end, so no
 restart policy, attempt or service version is involved, and nothing has to remember whom to start.
 """
 
@@ -13,11 +13,11 @@ from typing import Final
 
 from orch_manager.api.volume_transfers.planning import (
     Plan,
+    check_mounting_tasks,
     check_replaceable,
-    check_users,
-    rejected_users,
-    unplaced_users,
-    users,
+    mounting_tasks,
+    rejected_tasks,
+    unplaced_tasks,
 )
 from orch_manager.backups import schedule
 from orch_manager.clock import IdSource
@@ -101,16 +101,16 @@ class Holds:
             self._ended.set()
 
     async def take(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
-        """Holds the copies and tells their users to stop. Returns each of those with the ID of its replacement.
+        """Holds the copies and tells their tasks to stop. Returns each of those with the ID of its replacement.
 
         Raises:
-            OrchError: another transfer holds a copy, or has changed it, or a user may not be stopped.
+            OrchError: another transfer holds a copy, or has changed it, or a task may not be stopped.
         """
         replaced: list[tuple[Task, str]] = []
 
         def write(transaction: Transaction) -> None:
             self._release(transaction)
-            check_users(transaction, plan)
+            check_mounting_tasks(transaction, plan)
             for volume in plan.volumes:
                 copy = copy_on(transaction, volume, plan.source)
                 if _is_outdated(transaction, plan, volume):
@@ -121,9 +121,11 @@ class Holds:
                 hold.is_failover = bool(plan.snapshot_id)
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
-            live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))
+            live = list(
+                filter(task_states.should_run, mounting_tasks(transaction, plan.volumes, plan.source, plan.target))
+            )
             if plan.is_import:
-                live += rejected_users(transaction, plan.volumes, plan.source, transaction.now_unix_ms)
+                live += rejected_tasks(transaction, plan.volumes, plan.source, transaction.now_unix_ms)
             new_ids = {task.id: self._ids.new() for task in live}
             replaced[:] = [(task, self._replace(transaction, task, plan, new_ids)) for task in live]
 
@@ -230,8 +232,8 @@ class Holds:
 
 
 def _clear_unschedulable(transaction: Transaction, plan: Plan) -> None:
-    """Clears `unschedulable` of the users. The scheduler sets it again for those that the switch has not helped."""
-    for task in unplaced_users(transaction, plan.volumes):
+    """Clears `unschedulable` of the tasks. The scheduler sets it again for those that the switch has not helped."""
+    for task in unplaced_tasks(transaction, plan.volumes):
         if not transaction.has_room():
             return
         edited = copy_of(task)

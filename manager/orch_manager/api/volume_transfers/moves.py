@@ -1,4 +1,4 @@
-"""Moves volumes and their users to another node."""
+"""Moves volumes, and the tasks that mount them, to another node."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from orch_rpc.errors import (
 )
 from orch_support.cancellation import first_error_group
 
-#: The most snapshots that a move sends before it stops the users. They may write as fast as it sends.
+#: The most snapshots that a move sends before it stops the tasks. They may write as fast as it sends.
 _ROUNDS: Final = 4
 #: What is written during such a short round is worth no further one.
 _SHORT_ROUND_S: Final = 2.0
@@ -121,7 +121,7 @@ class Move(Transfer):
                 plan, ends = await self._open_move(stack, plan, targets)
                 if others := ", ".join(volumes[1:]):
                     self._streams.say(f"Moving {others} too, because the same tasks need it.")
-                replaced = await self._stop_users(plan, operation_id)
+                replaced = await self._stop_mounting_tasks(plan, operation_id)
                 sizes = ends.sizes | {copy.volume: await self._copy(plan, copy) for copy in ends.copies}
                 writers = [copy.writer for copy in ends.copies]
                 if plan.subvolumes:
@@ -132,7 +132,7 @@ class Move(Transfer):
         await self._finish(plan, sizes, replaced)
 
     async def _subvolumes(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
-        """Returns the volumes that travel as snapshots. The others are packed while their users are stopped."""
+        """Returns the volumes that travel as snapshots. The others are packed while their tasks are stopped."""
         wanted = [name for name in volumes if is_on_btrfs(policies_of(self._store, name))]
         if not wanted:
             return ()
@@ -151,7 +151,7 @@ class Move(Transfer):
         return planning.suitable_targets(reader, self._what, volumes, source, avoided)
 
     async def _open_move(self, stack: AsyncExitStack, plan: Plan, targets: Sequence[str]) -> tuple[Plan, _Ends]:
-        """Measures the volumes and prepares the first target that has room, while the users still run."""
+        """Measures the volumes and prepares the first target that has room, while the tasks still run."""
         await self._check(replace(plan, target=targets[0]))
         readers: dict[str, NodeEnd] = {}
         reports: dict[str, VolumeReport] = {}
@@ -192,7 +192,7 @@ class Move(Transfer):
         )
 
     async def _send_ahead(self, plan: Plan, ends: _Ends) -> None:
-        """Sends snapshots while the users run, until little is left for the time that they are stopped."""
+        """Sends snapshots while the tasks run, until little is left for the time that they are stopped."""
         node = self._name(plan.target)
         if problem := pool_problem(self._store.get(Node, plan.target) or Node()):
             raise FailedPrecondition(plan.what, f"it is on btrfs, and {node} cannot take it: {problem}")

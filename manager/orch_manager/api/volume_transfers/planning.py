@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
-from orch_manager.control_loops.data_safety.copies import users_of_copies
+from orch_manager.control_loops.data_safety.copies import dependent_tasks
 from orch_manager.control_loops.data_safety.survey import Survey, may_run
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
@@ -87,21 +87,21 @@ def _mounts_any(task: Task, volumes: Collection[str]) -> bool:
     return not set(local_volumes(task)).isdisjoint(volumes)
 
 
-def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list[Task]:
+def mounting_tasks(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list[Task]:
     """Returns the tasks on some nodes that mount one of the volumes, including those that are still stopping."""
     tasks = (task for node_id in dict.fromkeys(node_ids) for task in reader.find(Task, node_id=node_id))
     return [task for task in tasks if is_on_node(task) and _mounts_any(task, volumes)]
 
 
-def starting_users(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
-    """Returns the users that should run now but do not yet, on a node or on none."""
+def starting_tasks(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
+    """Returns the mounting tasks that should run now but do not yet, on a node or on none."""
     tasks = _tasks_with_mounts(reader)
     due = (task for task in tasks if task.desired_state == task_states.RUNNING and task.node_id in ("", node_id))
     return [task for task in due if task.status.state < task_states.RUNNING and _mounts_any(task, volumes)]
 
 
-def unplaced_users(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
-    """Returns the users for which the scheduler has found no node."""
+def unplaced_tasks(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
+    """Returns the mounting tasks for which the scheduler has found no node."""
     unplaced = (task for task in _tasks_with_mounts(reader) if task.status.unschedulable)
     return [task for task in unplaced if task_states.should_run(task) and _mounts_any(task, volumes)]
 
@@ -111,8 +111,8 @@ def _tasks_with_mounts(reader: StoreReader) -> Iterator[Task]:
     return (task for service in services for task in reader.find(Task, service_id=service.id))
 
 
-def rejected_users(reader: StoreReader, volumes: Collection[str], node_id: str, now_ms: int) -> list[Task]:
-    """Returns the users that a node has rejected, as it does for missing data, and that wait for their next attempt."""
+def rejected_tasks(reader: StoreReader, volumes: Collection[str], node_id: str, now_ms: int) -> list[Task]:
+    """Returns the mounting tasks that a node has rejected, as it does for missing data, and that wait for a retry."""
     rejected = (task for task in reader.find(Task, node_id=node_id) if task.status.state == task_states.REJECTED)
     return [task for task in rejected if task_states.is_delayed(task, now_ms) and _mounts_any(task, volumes)]
 
@@ -127,7 +127,7 @@ def writers(reader: StoreReader, volume: str, node_id: str) -> list[Task]:
     """Returns the tasks that can change a copy."""
     return [
         task
-        for task in users(reader, [volume], node_id)
+        for task in mounting_tasks(reader, [volume], node_id)
         for mount in task.spec.container.mounts
         if not mount.read_only and expand(mount.source, task, NodeFacts("", "")) == volume
     ]
@@ -144,7 +144,7 @@ def has_file_system(reader: StoreReader, volume: str) -> bool:
 def check_access(
     reader: StoreReader, caller: Caller, kind: VolumeTransfer.Kind.ValueType, volumes: Collection[str], *node_ids: str
 ) -> None:
-    """Checks that a caller may read or replace some volumes, and restart their users on the given nodes.
+    """Checks that a caller may read or replace some volumes, and restart their tasks on the given nodes.
 
     Raises:
         PermissionDenied: it may not.
@@ -158,16 +158,16 @@ def check_access(
             advice = f"copy its files with a task, such as: orch run --rm -v {volume}:/data busybox tar c -C /data ."
             raise FailedPrecondition(f"cannot {enum_word(VolumeTransfer.Kind, kind)} volume {volume}", why, advice)
     if kind == VolumeTransfer.KIND_EXPORT:
-        return  # it restarts none of the users
-    for task in users(reader, volumes, *node_ids):
+        return  # it restarts none of the tasks
+    for task in mounting_tasks(reader, volumes, *node_ids):
         if not caller.may_see(task.team):
             raise out_of_scope(caller.team, f"a task that uses volume {', '.join(volumes)}")
 
 
 def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
-    """Returns the `users_of_copies` that a transfer must suit, and the other members of their pods."""
+    """Returns the `dependent_tasks` that a transfer must suit, and the other members of their pods."""
     found: dict[tuple[str, int], Task] = {}
-    for task in users_of_copies(reader, volumes, node_id, with_hindered=False):
+    for task in dependent_tasks(reader, volumes, node_id, with_hindered=False):
         found.setdefault((task.service_name, task.slot), task)
     for task in list(found.values()):
         for member in member_examples(reader, task):
@@ -175,9 +175,9 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     return list(found.values())
 
 
-def _waiting_users(reader: StoreReader, volume: str, node_id: str) -> Iterator[Task]:
+def _waiting_tasks(reader: StoreReader, volume: str, node_id: str) -> Iterator[Task]:
     """Yields the replicas that would use a copy if their placement allowed it, and the members of their pods."""
-    for task in users_of_copies(reader, [volume], node_id):
+    for task in dependent_tasks(reader, [volume], node_id):
         service = reader.get(Service, task.service_id)
         if service and may_run(reader, service, task.slot):
             yield from member_examples(reader, task)
@@ -191,12 +191,12 @@ def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str
     """
     group = [volume]
     for member in group:  # the list grows, because a companion may have companions of its own
-        tasks = dependents(reader, [member], node_id) or _waiting_users(reader, member, node_id)
+        tasks = dependents(reader, [member], node_id) or _waiting_tasks(reader, member, node_id)
         needed = {name for task in tasks if task.slot for name in local_volumes(task)}
         copies = (copy_on(reader, name, node_id) for name in sorted(needed.difference(group)))
         group.extend(copy.volume for copy in copies if copy and copy.state == CURRENT)
         if len(group) > defaults.VOLUME_TRANSFERS:
-            why = f"its users need more than {defaults.VOLUME_TRANSFERS} volumes on one node"
+            why = f"the tasks that mount it need more than {defaults.VOLUME_TRANSFERS} volumes on one node"
             raise FailedPrecondition(
                 f"cannot move volume {volume}", why, "remove those services, then move each volume"
             )
@@ -204,13 +204,13 @@ def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str
 
 
 def other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[str]:
-    """Returns what the users of a node's copies, and their pods, mount besides."""
+    """Returns what the tasks that need a node's copies, and their pods, mount besides."""
     needed = {name for task in dependents(reader, volumes, node_id) for name in local_volumes(task)}
     return sorted(needed.difference(volumes))
 
 
 def beside_companions(reader: StoreReader, volumes: Sequence[str], source: str, targets: list[str]) -> list[str]:
-    """Narrows the targets for a lost node's volumes to those that already have another volume of their users."""
+    """Narrows the targets for a lost node's volumes to those that already have another volume of their tasks."""
     needed = other_volumes(reader, volumes, source)
     holders = {copy.node_id for name in needed for copy in current_copies(reader, name)}
     return [node_id for node_id in targets if node_id in holders] or targets
@@ -240,16 +240,16 @@ def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
     return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
 
 
-def check_users(reader: StoreReader, plan: Plan) -> None:
+def check_mounting_tasks(reader: StoreReader, plan: Plan) -> None:
     """Checks that the tasks that use the copies may be stopped.
 
     Raises:
         FailedPrecondition: they may not.
     """
-    if not plan.force and (using := users(reader, plan.volumes, plan.target)):
+    if not plan.force and (using := mounting_tasks(reader, plan.volumes, plan.target)):
         why = f"its copy on {node_name(reader, plan.target)} is in use by {names(using)}"
         raise FailedPrecondition(plan.what, why, "to stop them, replace the data and start them again, add --force")
-    for task in filter(task_states.should_run, users(reader, plan.volumes, plan.source, plan.target)):
+    for task in filter(task_states.should_run, mounting_tasks(reader, plan.volumes, plan.source, plan.target)):
         if task.spec.standalone.auto_remove and task_states.node_is_up(reader.get(Node, task.node_id)):
             why = f"container {task.service_name} uses it, and was started with --rm, so it cannot be restarted"
             raise FailedPrecondition(plan.what, why, "wait until it has finished, or stop it")
@@ -279,7 +279,7 @@ def check_quota(reader: StoreReader, plan: Plan) -> None:
 
 
 def check_target(reader: StoreReader, plan: Plan) -> None:
-    """Checks that the users of the source's copies can run on the target.
+    """Checks that the tasks that need the source's copies can run on the target.
 
     Raises:
         FailedPrecondition: they cannot.
@@ -328,16 +328,16 @@ def suitable_targets(
     for_standby: bool = False,
     needs_room: bool = True,
 ) -> list[str]:
-    """Returns the nodes that could take a node's copies and their users, that of their standby or the least busy first.
+    """Returns the nodes that could take a node's copies and their tasks, that of their standby or the least busy first.
 
-    Without a source, the users are the services that mount the volumes. `avoided` has the IDs of nodes that are
-    about to be drained. A node is suitable `for_standby` even if it has a copy that must be kept.
-    Without `needs_room`, other tasks may have the reservations and ports that the users need.
+    Without a source, the tasks are those of the services that mount the volumes. `avoided` has the IDs of nodes that
+    are about to be drained. A node is suitable `for_standby` even if it has a copy that must be kept. Without
+    `needs_room`, other tasks may have the reservations and ports that the tasks need.
 
     Raises:
         FailedPrecondition: there is none.
     """
-    needing = dependents(reader, volumes, source) if source else _future_users(reader, volumes)
+    needing = dependents(reader, volumes, source) if source else _future_tasks(reader, volumes)
     tasks = _with_requirements(_without_containers(needing) if for_standby else needing)
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
@@ -431,7 +431,7 @@ def check_chosen_target(reader: StoreReader, plan: Plan, original: str) -> None:
 
 
 def _gains_by_move(reader: StoreReader, volume: str, node_id: str) -> bool:
-    """Returns whether a move could bring an unconfirmed copy into backups, or to users that its node cannot have."""
+    """Returns whether a move could bring an unconfirmed copy into backups, or to tasks that its node cannot have."""
     if not (copy_on(reader, volume, node_id) or VolumeCopy()).is_unconfirmed:
         return False
     return is_volume_protected(reader, volume) or bool(_excluding_service(reader, [volume], node_id))
@@ -444,10 +444,10 @@ def _excluding_service(reader: StoreReader, volumes: Collection[str], node_id: s
 
 
 def _revisions_per_volume(reader: StoreReader, volumes: Collection[str]) -> list[list[Task]]:
-    """Returns a task for each revision of each volume's services. Volumes with the same users share an entry."""
+    """Returns a task for each revision of each volume's services. Volumes with the same services share an entry."""
     wanted = frozenset(volumes)
     survey = Survey(reader)
-    user_ids: dict[str, list[str]] = {volume: [] for volume in volumes}
+    service_ids: dict[str, list[str]] = {volume: [] for volume in volumes}
     revisions = {}
     for service in (each for each in queries.services(reader) if each.spec.task.container.mounts):
         example = task_states.new_task(service, 1, task_id="", now_ms=0)
@@ -457,15 +457,17 @@ def _revisions_per_volume(reader: StoreReader, volumes: Collection[str]) -> list
         if mounted & wanted:
             revisions[service.id] = [example, *_with_stable_placement(reader, [example])]
         for volume in mounted & wanted:
-            user_ids[volume].append(service.id)
-    return [[task for key in keys for task in revisions[key]] for keys in dict.fromkeys(map(tuple, user_ids.values()))]
+            service_ids[volume].append(service.id)
+    return [
+        [task for key in keys for task in revisions[key]] for keys in dict.fromkeys(map(tuple, service_ids.values()))
+    ]
 
 
 def _all_exclude(tasks: Sequence[Task], node: Node) -> bool:
     return bool(tasks) and all(first_violated(constraints_of(task.spec), node) for task in tasks)
 
 
-def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
+def _future_tasks(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
     survey = Survey(reader)
     for service in (each for each in queries.services(reader) if each.spec.task.container.mounts):
         example = task_states.new_task(service, 1, task_id="", now_ms=0)

@@ -160,7 +160,7 @@ class Restore(Transfer):
         return ""
 
     async def _volumes_beside(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
-        """Leaves out the volumes that have gone to another node since the backup. They have other users by now."""
+        """Leaves out the volumes that have gone to another node since the backup. Other tasks mount them by now."""
         beside = []
         for name in volumes:
             places = [copy.node_id for copy in copies_of(self._store, name) if copy.state == CURRENT]
@@ -179,7 +179,8 @@ class Restore(Transfer):
             return [source]
         suitable = await self._read(planning.suitable_targets, self._what, volumes, source)
         if self._request.new_name:
-            # The constraints of the original's users may keep its data off some workers. A manager has the key anyway.
+            # The constraints of the original's services may keep its data off some workers. A manager has the key
+            # anyway.
             suitable.sort(key=lambda node_id: node_id != self._leader.node_id)
         return await self._read(planning.beside_companions, volumes, source, suitable)
 
@@ -213,7 +214,7 @@ class Restore(Transfer):
                 absent = tuple(name for name in plan.volumes if not copy_on(self._store, name, plan.source))
                 if plan.source != plan.target:
                     plan = replace(plan, absent=absent)
-                elif absent == plan.volumes and not await self._read(planning.users, absent, plan.target):
+                elif absent == plan.volumes and not await self._read(planning.mounting_tasks, absent, plan.target):
                     await self._holds.take(plan, operation_id)  # a task must not start with an empty volume meanwhile
                 node = self._name(plan.target)
                 moment = backup_time(plan.backup_time_unix_ms)
@@ -221,9 +222,9 @@ class Restore(Transfer):
                 for writer in writers:
                     staged = await writer.step(end_of_data=True)
                     await self._warn(*staged.warnings)
-                # The users have run until now, so a damaged backup has cost no downtime.
+                # The tasks have run until now, so a damaged backup has cost no downtime.
                 await self._check(plan)
-                replaced = await self._stop_users(plan, operation_id)
+                replaced = await self._stop_mounting_tasks(plan, operation_id)
                 kept = {each.name: each.keep_as for each in writes if await self._has_data(each.name, plan.target)}
                 await self._switch(replace(plan, kept=kept), operation_id, writers)
         for write in writes:
@@ -231,7 +232,7 @@ class Restore(Transfer):
             result.backup_time_unix_ms = plan.backup_time_unix_ms
             await self._report(plan, result)
         await self._warn_about_source(plan, plan.target)
-        await self._wait_for_users(plan, replaced)
+        await self._wait_for_mounting_tasks(plan, replaced)
 
     async def _check_node(self, plan: Plan) -> None:
         require_node_up(self._store, plan.what, plan.target)
@@ -261,7 +262,7 @@ class Restore(Transfer):
         return not all(volume.is_empty for volume in await self._listed(name, node_id))
 
     async def _warn_about_source(self, plan: Plan, holder: str) -> None:
-        """`holder` is the node whose copies the volumes' users are tied to at this moment."""
+        """`holder` is the node whose copies the volumes' tasks are tied to at this moment."""
         source = self._store.get(Node, plan.source)
         node = self._name(plan.source)
         if plan.source == plan.target or node_is_up(source):
@@ -310,9 +311,9 @@ class RestoreDryRun(Restore):
 
 def _stopped_services(reader: StoreReader, volumes: Sequence[str], node_ids: Sequence[str]) -> list[str]:
     """Returns the services that use volumes on some nodes, and those whose tasks follow them in a pod."""
-    users = {task.id for task in planning.users(reader, volumes, *node_ids)}
+    task_ids = {task.id for task in planning.mounting_tasks(reader, volumes, *node_ids)}
     live = (task for node_id in node_ids for task in reader.find(Task, node_id=node_id) if should_run(task))
-    return sorted({task.service_name for task in live if task.id in users or task.target_task_id in users})
+    return sorted({task.service_name for task in live if task.id in task_ids or task.target_task_id in task_ids})
 
 
 def _are_saved_together(one: SavedBackup, other: SavedBackup) -> bool:

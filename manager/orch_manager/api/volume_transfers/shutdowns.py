@@ -94,7 +94,7 @@ async def _hand_over(parts: LeaderParts, group: StandbyGroup) -> None:
 
 async def _is_unused(parts: LeaderParts, group: StandbyGroup) -> bool:
     """Returns whether both the record and the node say that no task has the volumes mounted."""
-    if planning.users(parts.registry.store, group.volumes, group.node_id):
+    if planning.mounting_tasks(parts.registry.store, group.volumes, group.node_id):
         return False
     result = await parts.node_calls.ask(group.node_id, NodeCall(volume_list=VolumeListCall()))
     unused = {volume.name for volume in result.volume_list.volumes if not volume.used_by}

@@ -2,7 +2,7 @@
 
 A node, the leader or the client can fail at any point, and the volume must then still have its data. So new data goes
 to a staging directory first, and one write to the store switches to it. Whatever can be checked while the volume's
-users still run is checked before they are stopped.
+tasks still run is checked before they are stopped.
 """
 
 from __future__ import annotations
@@ -186,7 +186,7 @@ class Transfer(ABC):
     async def _check(self, plan: Plan) -> None:
         await self._check_access(plan.volumes, plan.source, plan.target)
         await self._read(planning.check_replaceable, plan)
-        await self._read(planning.check_users, plan)
+        await self._read(planning.check_mounting_tasks, plan)
         await self._read(planning.check_quota, plan)
         if not plan.snapshot_id:  # a failover has no other node to choose
             await self._read(planning.check_target, plan)
@@ -199,7 +199,7 @@ class Transfer(ABC):
         if plan.source == plan.target or not task_states.node_is_up(self._store.get(Node, plan.source)):
             return
         name = plan.volumes[0]
-        using = await self._read(planning.users, [name], plan.source)
+        using = await self._read(planning.mounting_tasks, [name], plan.source)
         group = await self._read(planning.with_companions, name, plan.source) if using else ()
         if others := [each for each in group if each not in plan.volumes]:
             why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
@@ -257,7 +257,7 @@ class Transfer(ABC):
             why = f"the copy of {call.name} on {self._name(plan.target)} is not empty"
             raise FailedPrecondition(plan.what, why, FORCE_ADVICE)
 
-    async def _stop_users(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
+    async def _stop_mounting_tasks(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
         """Holds the copies, and waits until no program on a reachable node has them mounted."""
         replaced = await self._holds.take(plan, operation_id)
         clock = self._leader.registry.clock
@@ -266,7 +266,7 @@ class Transfer(ABC):
         started_s = clock.monotonic_s()
         while True:
             up = [each for each in (plan.source, plan.target) if task_states.node_is_up(self._store.get(Node, each))]
-            using = await self._read(planning.users, plan.volumes, *up)
+            using = await self._read(planning.mounting_tasks, plan.volumes, *up)
             if not using:
                 return replaced
             if any(map(task_states.should_run, using)):  # a node has restarted it while it was disconnected
@@ -289,7 +289,7 @@ class Transfer(ABC):
             await self._report(
                 plan, TransferredVolume(name=name, size_bytes=size_bytes, kept_as=plan.kept.get(name, ""))
             )
-        await self._wait_for_users(plan, replaced)
+        await self._wait_for_mounting_tasks(plan, replaced)
 
     def _add_nodes(self, plan: Plan, result: TransferredVolume) -> None:
         has_old_copy = plan.source != plan.target and copy_on(self._store, result.name, plan.source) is not None
@@ -306,13 +306,13 @@ class Transfer(ABC):
         _log.info("volume.switched", volume=result.name, source=source, target=target, bytes=size_bytes, by=self._verb)
         await self._streams.send(RelayOutput(transferred=result))
 
-    async def _wait_for_users(self, plan: Plan, replaced: Sequence[tuple[Task, str]]) -> None:
-        """Warns of the users that do not start. An error would suggest that the data is still where it was."""
+    async def _wait_for_mounting_tasks(self, plan: Plan, replaced: Sequence[tuple[Task, str]]) -> None:
+        """Warns of the tasks that do not start. An error would suggest that the data is still where it was."""
         target = self._name(plan.target)
         awaited = [(task, new) for task, new in replaced if task.status.state == task_states.RUNNING]
-        if plan.is_import:  # the users of a node that is down have been waiting for the data
+        if plan.is_import:  # the tasks of a node that is down have been waiting for the data
             slots = {(task.service_id, slot_of(task)) for task, _ in awaited}
-            starting = await self._read(planning.starting_users, plan.volumes, plan.target)
+            starting = await self._read(planning.starting_tasks, plan.volumes, plan.target)
             awaited += [(task, task.id) for task in starting if (task.service_id, slot_of(task)) not in slots]
         if plan.snapshot_id:  # containers stay behind in a failover, whose plan has said so
             awaited = [(task, new) for task, new in awaited if not is_standalone(task)]

@@ -156,21 +156,21 @@ class RemovalLoop:
         old = [item for item in obsolete if _was_removed(item) or item.id not in in_history(item.stack_id)]
         marked: list[StoreObject] = [*old, *(item for item in transaction.all(Network) if item.pending_delete)]
         for_rollback = {item.id for item in old if not _was_removed(item)}
-        users = _users(transaction, {item.id for item in marked}, for_rollback) if marked else {}
+        dependents = _dependents(transaction, {item.id for item in marked}, for_rollback) if marked else {}
         for item in marked:
-            self._delete_unless_held(transaction, item, users.get(item.id))
+            self._delete_unless_held(transaction, item, dependents.get(item.id))
 
     def _drop_ingress(self, transaction: Transaction) -> None:
         """Releases the subnet of the ingress network once no service or task uses it."""
         if (network := find_ingress(transaction)) is not None:
-            self._delete_unless_held(transaction, network, _ingress_user(transaction))
+            self._delete_unless_held(transaction, network, _ingress_dependent(transaction))
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
         """Deletes a stack with its logins, networks, secrets and configs. Volumes are kept: they hold user data."""
         if not _drop_logins(transaction, stack.id):
             self._dirty = True
             return
-        users = {
+        dependents = {
             key: each.id
             for each in transaction.all(Service)
             for key in kept_secret_ids(each).union(tolerate(each, used_ids, each.spec) or ())
@@ -181,8 +181,8 @@ class RemovalLoop:
                 if not transaction.has_room():
                     self._dirty = True
                     return
-                retained |= item.id in users
-                self._delete_unless_held(transaction, item, users.get(item.id))
+                retained |= item.id in dependents
+                self._delete_unless_held(transaction, item, dependents.get(item.id))
         if not _mark_copies(transaction, stack):
             self._dirty = True
             return
@@ -241,7 +241,7 @@ def _unfinished(transaction: Transaction) -> Iterator[Task]:
     return filterfalse(task_states.is_terminal, reversed(transaction.all(Task)))
 
 
-def _ingress_user(transaction: Transaction) -> str | None:
+def _ingress_dependent(transaction: Transaction) -> str | None:
     """Returns the ID of a service or task that needs the ingress network, if there is one."""
     for service in transaction.all(Service):
         if uses_ingress(service.spec.task):
@@ -252,18 +252,18 @@ def _ingress_user(transaction: Transaction) -> str | None:
     return None
 
 
-def _users(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -> dict[str, str]:
+def _dependents(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -> dict[str, str]:
     """Returns the ID of a service or task that needs each of these networks, secrets and configs, if there is one."""
-    users: dict[str, str] = {}
+    dependents: dict[str, str] = {}
     for service in transaction.all(Service):
         previous = tolerate(service, used_ids, service.previous.spec) or set()
         # A previous revision that can still get tasks keeps all that it uses.
         needed = previous if len(active_specs(service)) > 1 else previous & for_rollback
         needed |= kept_secret_ids(service)
-        users |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)
+        dependents |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)
     for task in _unfinished(transaction):
-        if len(users) == len(wanted):
+        if len(dependents) == len(wanted):
             break
         needed = task_states.networks_of(task).union(tolerate(task, referenced_ids, task.spec) or ())
-        users |= {key: task.id for key in wanted & needed if key not in users}
-    return users
+        dependents |= {key: task.id for key in wanted & needed if key not in dependents}
+    return dependents

@@ -16,7 +16,7 @@ from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 
 
-def users_of_copies(
+def dependent_tasks(
     reader: StoreReader, volumes: Collection[str], node_id: str, *, with_hindered: bool = True
 ) -> list[Task]:
     """Returns a task for each container or replica that needs a node's copies, with its service's latest placement.
@@ -36,9 +36,9 @@ def users_of_copies(
     for volume in volumes:
         for task in _owners(reader, copy_on(reader, volume, node_id) or VolumeCopy(), skipped=found):
             found.setdefault((task.service_name, task.slot), task)
-    users = list(found.values())
+    tasks = list(found.values())
     # One replica stands for all those of its service that would join it.
-    known = {(task.service_name, *local_volumes(task)) for task in users}
+    known = {(task.service_name, *local_volumes(task)) for task in tasks}
     survey = Survey(reader)
     revisions = (
         each for service in filter(needs_its_data, queries.services(reader)) for each in serving_revisions(service)
@@ -53,15 +53,15 @@ def users_of_copies(
             is_excluded = replica.obstacle is not None and not replica.affinity.lost
             if with_hindered or (may_run(reader, service, task.slot) and not is_excluded):
                 known.add(key)
-                users.append(task)
-    return users
+                tasks.append(task)
+    return tasks
 
 
 def _tasks_on_node(reader: StoreReader, volumes: frozenset[str], node_id: str) -> Iterator[Task]:
     for task in reader.find(Task, node_id=node_id):
         # A stopped container needs its volumes for its next run.
-        is_user = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))
-        if not is_user or volumes.isdisjoint(local_volumes(task)):
+        needs_volumes = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))
+        if not needs_volumes or volumes.isdisjoint(local_volumes(task)):
             continue
         if service := reader.get(Service, task.service_id):
             edited = copy_of(task)
@@ -84,7 +84,7 @@ def _owners(reader: StoreReader, copy: VolumeCopy, skipped: Collection[tuple[str
 
 
 def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether the removal of a copy's node is a loss that stays on record, and that its users wait for."""
+    """Returns whether the removal of a copy's node is a loss that stays on record, and that its tasks wait for."""
     if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
         return False
     if is_volume_protected(reader, copy.volume) or copy.standby.snapshot_id:
@@ -103,9 +103,9 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
     if any(map(needs_its_data, owners)):
         return True  # the usual case, which needs no scan of all services
     services = (each for each in queries.services(reader) if not each.pending_delete)
-    users = [each for each in services if each.id in owner_ids or copy.volume in volume_sources(each.spec.task)]
-    if users:
-        return any(map(needs_its_data, users))
+    mounting = [each for each in services if each.id in owner_ids or copy.volume in volume_sources(each.spec.task)]
+    if mounting:
+        return any(map(needs_its_data, mounting))
     was_global = {slot for entry in copy.replicas for slot in entry.slots} == {0}
     return not was_global
 

@@ -26,7 +26,7 @@ from orch_manager.control_loops.scheduler.filters import (
     refusal,
 )
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.volumes import Site, User
+from orch_manager.control_loops.scheduler.volumes import MountingService, Site
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -150,7 +150,7 @@ class Affinities:
         self._choices: dict[str, _Choice] = {}
 
     def for_task(self, task: Task) -> Affinity:
-        """Returns the nodes with the data that a task means: its replica's own copy, or else that of other users."""
+        """Returns the nodes with the data that a task means: its replica's own copy, or else that of other tasks."""
         needs = []
         is_own = False
         lost = ""
@@ -234,14 +234,18 @@ class Affinities:
         index = self._nodes.volumes
         infos = self._nodes.infos
         service_id = self._requirements.service_id
-        users: dict[User, None] = {}
+        services: dict[MountingService, None] = {}
         for volume in self._volumes:
-            others = index.other_users(volume, service_id)
+            others = index.other_services(volume, service_id)
             if others and not index.sites(volume):
-                users.update(dict.fromkeys(others))
+                services.update(dict.fromkeys(others))
         created = {copy.node_id for copy in self._copies if copy.state == UNUSED and copy.node_id in infos}
-        wishes = [{key for key in infos if not first_violated(user.constraints, infos[key].node)} for user in users]
-        wishes += [{site.node_id for site in index.sites(volume)} for user in users for volume in sorted(user.volumes)]
+        wishes = [
+            {key for key in infos if not first_violated(service.constraints, infos[key].node)} for service in services
+        ]
+        wishes += [
+            {site.node_id for site in index.sites(volume)} for service in services for volume in sorted(service.volumes)
+        ]
         wishes.append({key for key in created if service_id not in infos[key].by_service})
         if any(map(index.is_protected, self._volumes)):
             wishes.insert(0, infos.keys() - self.unfit.keys())  # one task goes ahead, and the others join it
@@ -320,7 +324,7 @@ class Affinities:
         return bool(copy.standby.snapshot_id) and copy.standby.node_id in self._nodes.infos
 
     def _way_on(self, volume: str, info: NodeInfo) -> str:
-        """Returns how the users of a protected volume can continue without its node."""
+        """Returns how the tasks that mount a protected volume can continue without its node."""
         index = self._nodes.volumes
         copy = index.copies(volume).get(info.node.id) or VolumeCopy()
         if self._has_standby(copy) and copy.is_leased:
@@ -333,9 +337,9 @@ class Affinities:
 
     def _conflict(self, affinity: Affinity) -> str:
         places = ", ".join(f"{volume} on {self._name(min(nodes))}" for volume, nodes in affinity.needs)
-        # Prefer to leave a volume where it is if a constraint ties one of its users there.
-        users = partial(self._nodes.volumes.other_users, service_id="")
-        tied = [nodes for volume, nodes in affinity.needs if any(user.constraints for user in users(volume))]
+        # Prefer to leave a volume where it is if a constraint ties one of its services there.
+        mounting = partial(self._nodes.volumes.other_services, service_id="")
+        tied = [nodes for volume, nodes in affinity.needs if any(service.constraints for service in mounting(volume))]
         _, first_nodes = affinity.needs[0]
         target = min(tied[0] if tied else first_nodes)
         stray = next(volume for volume, nodes in affinity.needs if target not in nodes)

@@ -48,7 +48,7 @@ class _Arrival:
 
 
 @dataclass(frozen=True, slots=True)
-class User:
+class MountingService:
     """What a service that stays with its volumes needs from their node."""
 
     volumes: frozenset[str]
@@ -66,8 +66,8 @@ class VolumeIndex:
         self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
         self._arrivals: dict[str, dict[str, _Arrival]] = {}
         self._by_task: dict[str, _Arrival] = {}
-        self._users: dict[str, dict[str, User]] = {}
-        self._by_service: dict[str, User] = {}
+        self._services: dict[str, dict[str, MountingService]] = {}
+        self._by_service: dict[str, MountingService] = {}
         #: The IDs of the services with volumes that are being removed.
         self.leaving: set[str] = set()
         self._policies: StoreReader | None = None
@@ -81,14 +81,14 @@ class VolumeIndex:
         return VolumeSpec() if self._policies is None else policies_of(self._policies, volume)
 
     def is_protected(self, volume: str) -> bool:
-        """Returns whether a volume has a backup or a standby. It then has one copy, which all its users share."""
+        """Returns whether a volume has a backup or a standby. It then has one copy, which all its tasks share."""
         return is_protected(self.policies(volume))
 
     def put_service(self, service_id: str, service: Service | None) -> None:
         """Indexes the volumes that a service mounts, whether or not it has tasks yet. None removes it."""
         if known := self._by_service.pop(service_id, None):
             for volume in known.volumes:
-                _discard(self._users, volume, service_id)
+                _discard(self._services, volume, service_id)
         self.leaving.discard(service_id)
         if service is None:
             return
@@ -99,13 +99,13 @@ class VolumeIndex:
             return
         if is_global(service) or not stays_with_volumes(spec):
             return
-        self._by_service[service_id] = user = User(frozenset(volume_sources(spec)), constraints_of(spec))
-        for volume in user.volumes:
-            self._users.setdefault(volume, {})[service_id] = user
+        self._by_service[service_id] = mounting = MountingService(frozenset(volume_sources(spec)), constraints_of(spec))
+        for volume in mounting.volumes:
+            self._services.setdefault(volume, {})[service_id] = mounting
 
-    def other_users(self, volume: str, service_id: str) -> list[User]:
+    def other_services(self, volume: str, service_id: str) -> list[MountingService]:
         """Returns the services that mount a volume, except one."""
-        return [user for user_id, user in self._users.get(volume, {}).items() if user_id != service_id]
+        return [mounting for other_id, mounting in self._services.get(volume, {}).items() if other_id != service_id]
 
     def put_copy(self, copy: VolumeCopy) -> None:
         """Adds or updates the record of a copy."""

@@ -37,7 +37,7 @@ def wait_for_form(cluster: Playground, *, on_btrfs: bool) -> None:
 
 
 def test_a_standby_is_added_and_removed(tmp_path: Path, busybox: str) -> None:
-    """Each change stops the users once, and all is well only when it is done."""
+    """Each change stops the tasks once, and all is well only when it is done."""
     with standby_playground(tmp_path, busybox, workers=1) as cluster:
         cluster.deploy("shop", STACK.replace("PERIOD", "off"))
         inside(cluster, "head -c 3000000 /dev/urandom >/data/rows; chown 7:8 /data /data/rows; chmod 750 /data")

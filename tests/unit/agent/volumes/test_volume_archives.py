@@ -283,10 +283,10 @@ def test_a_commit_replaces_a_volume_only_if_it_may(tmp_path: Path) -> None:
     (data.parent / "populating").touch()
     ((staged := store.stage("db")) / "new").touch()
     with pytest.raises(VolumeInUse):
-        store.commit([StagedData("db", staged, labels={}, replace=True)], users=lambda _: ["db.1"])
+        store.commit([StagedData("db", staged, labels={}, replace=True)], mounting_tasks=lambda _: ["db.1"])
     with pytest.raises(VolumeError, match="not empty"):
-        store.commit([StagedData("db", staged, labels={}, replace=False)], users=lambda _: [])
-    store.commit([StagedData("db", staged, labels={}, replace=True)], users=lambda _: [])
+        store.commit([StagedData("db", staged, labels={}, replace=False)], mounting_tasks=lambda _: [])
+    store.commit([StagedData("db", staged, labels={}, replace=True)], mounting_tasks=lambda _: [])
     assert store.inspect("db").labels == {"a": "b"}
     VolumeStore(tmp_path)
     assert {path.name for path in tmp_path.rglob("*")} == {".lock", "db", "volume.json", "_data", "new"}
@@ -306,7 +306,7 @@ for point in (root / "db" / sys.argv[2], store.stage("other")):
 for change in (
     lambda: store.remove("db"),
     lambda: store.stage("db"),
-    lambda: store.commit([StagedData("db", staged, labels={}, replace=True)], users=lambda _: []),
+    lambda: store.commit([StagedData("db", staged, labels={}, replace=True)], mounting_tasks=lambda _: []),
 ):
     with pytest.raises(VolumeInUse, match="unmount it first"):
         change()

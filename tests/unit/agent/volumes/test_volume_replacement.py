@@ -56,7 +56,7 @@ def test_an_interrupted_commit_is_finished_or_undone(tmp_path: Path, failure: ty
     with pytest.MonkeyPatch.context() as patch, suppress(failure):
         patch.setattr(files, "exchange", failing(files.exchange))
         patch.setattr(Path, "rename", failing(Path.rename))
-        store.commit(group, users=lambda _: [])
+        store.commit(group, mounting_tasks=lambda _: [])
         reported = AFTER
     if failure is OSError:
         for each in group:
@@ -73,9 +73,9 @@ def test_one_refusal_stops_the_whole_group(tmp_path: Path) -> None:
     store = VolumeStore(tmp_path)
     group = staged_group(store)
     with pytest.raises(VolumeInUse):
-        store.commit(group, users=lambda name: ["db.1"] if name == "wal" else [])
+        store.commit(group, mounting_tasks=lambda name: ["db.1"] if name == "wal" else [])
     store.ensure("wal-kept")
     with pytest.raises(VolumeError, match="wal-kept exists"):
-        store.commit(group, users=lambda _: [])
+        store.commit(group, mounting_tasks=lambda _: [])
     store.remove("wal-kept")
     assert contents(store) == BEFORE

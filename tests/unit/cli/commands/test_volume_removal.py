@@ -31,8 +31,8 @@ class Nodes(FakeControl):
                 result.volume_remove.SetInParent()
             else:
                 result.volume_list.volumes.extend(
-                    LocalVolume(name=name, node_id=node_id, node_hostname=node_id, used_by=users)
-                    for name, users in self.volumes[node_id].items()
+                    LocalVolume(name=name, node_id=node_id, node_hostname=node_id, used_by=tasks)
+                    for name, tasks in self.volumes[node_id].items()
                 )
             answers.append(control.NodeResponse(node_id=node_id, node_hostname=node_id, result=result))
         return control.CallNodesResponse(answers=answers)

@@ -29,7 +29,7 @@ def record(name: str) -> Volume:
     return volume
 
 
-def user(name: str, volumes: Sequence[str]) -> Service:
+def mounting_service(name: str, volumes: Sequence[str]) -> Service:
     service = Service(id=name)
     service.spec.annotations.name = name
     service.spec.mode.replicated.replicas = 1
@@ -59,7 +59,7 @@ def running(*services: Service) -> State:
 
 def chains() -> State:
     """Services link the first 20 volumes, and the last 10."""
-    state = running(*(user(f"s{first}", NAMES[first : first + 2]) for first in range(29) if first != 19))
+    state = running(*(mounting_service(f"s{first}", NAMES[first : first + 2]) for first in range(29) if first != 19))
     for name in NAMES:
         state.put(record(name))
     return state
@@ -88,8 +88,8 @@ def test_few_passes(work: str) -> None:
     assert read_all.call_args_list.count(call(VolumeCopy)) < 10
 
 
-def test_warnings_judge_each_user_once() -> None:
-    state = running(user("db", NAMES))
+def test_warnings_judge_each_service_once() -> None:
+    state = running(mounting_service("db", NAMES))
     with patch.object(task_states, "new_task", wraps=task_states.new_task) as new_task:
         policy_warnings(state, list(map(record, NAMES)))
     assert new_task.call_count == 1
@@ -109,7 +109,7 @@ def test_a_chain_is_one_group_from_each_of_its_volumes() -> None:
 
 
 def test_an_unfinished_release_keeps_to_the_constraints_of_a_service_that_has_not_started() -> None:
-    releasing, waiting = user("releasing", ["v0"]), user("waiting", ["v1"])
+    releasing, waiting = mounting_service("releasing", ["v0"]), mounting_service("waiting", ["v1"])
     releasing.previous.spec.CopyFrom(releasing.spec)
     releasing.spec.task.placement.constraints.append("node.id==none")
     releasing.wait.reason = WAIT_REASON_DATA

@@ -75,7 +75,7 @@ def test_what_only_looks_like_the_image_does_not_count(dockerfile: str, options:
 
 
 def test_all_that_builds_on_a_new_image_is_built() -> None:
-    """That includes indirect users, but neither bases nor unrelated images."""
+    """That includes indirect dependents, but neither bases nor unrelated images."""
     assert names(*chain("ab", "bc", "cd", "dx", "ex"), wanted="c") == ["c", "b", "a"]
 
 

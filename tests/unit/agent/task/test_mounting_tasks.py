@@ -67,15 +67,15 @@ def test_mounts_are_not_expanded_again_for_each_volume(tmp_path: Path, work: str
     for number, name in enumerate(names):
         task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"v{number}-" + "{{.Task.Slot}}")
         (tmp_path / name).touch()
-    user, network = Mock(task=task, prepared=None), AsyncMock()
-    worker = Mock(controllers={task.id: user})
+    controller, network = Mock(task=task, prepared=None), AsyncMock()
+    worker = Mock(controllers={task.id: controller})
     mounted = InUse(lambda: NodeFacts("n1", "one"), lambda: worker, Mock(), Mock()).named_volumes
     leases = NodeLeases(
-        tmp_path, tmp_path / ".saved", network, users=lambda: [user], named_volumes=mounted, adopted=Mock()
+        tmp_path, tmp_path / ".saved", network, controllers=lambda: [controller], named_volumes=mounted, adopted=Mock()
     )
     with patch("orch_agent.task.setup.mounts.expand", wraps=expand) as expanding:
         if work == "fence":
-            asyncio.run(leases.fence_before_start(user))
+            asyncio.run(leases.fence_before_start(controller))
             network.call.assert_awaited_once()
         elif work == "replace":
             leases._accept(LeaseAnswer(replaced=names), 0)
@@ -90,14 +90,14 @@ def test_mounts_are_expanded_again_only_after_a_change() -> None:
     """A listing asks about every task for each volume, and so does each renewal of a lease, on the event loop."""
     task = Task(id="t1", service_name="db", slot=1)
     task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="{{.Node.Hostname}}")
-    user, node = Mock(task=task, prepared=None, is_finished=False), Mock(return_value=NodeFacts("n1", "one"))
-    in_use = InUse(node, lambda: Mock(controllers={task.id: user}), Mock(), Mock())
+    controller, node = Mock(task=task, prepared=None, is_finished=False), Mock(return_value=NodeFacts("n1", "one"))
+    in_use = InUse(node, lambda: Mock(controllers={task.id: controller}), Mock(), Mock())
     with patch("orch_agent.task.setup.mounts.expand", wraps=expand) as expanding:
         assert [in_use.mounting_tasks(name) for name in ("one", "two")] == [["db.1"], []]
         assert in_use.named_volumes(task) == {"one"}
     assert expanding.call_count == 1
     node.return_value = NodeFacts("n1", "two")
     assert in_use.named_volumes(task) == {"two"}
-    user.prepared = Mock(volumes={"/data": "one"})
+    controller.prepared = Mock(volumes={"/data": "one"})
     assert in_use.named_volumes(task) == {"one", "two"}
     assert in_use.named_volumes(Task(id="t1")) == {"one"}
