@@ -43,7 +43,7 @@ class Teams:
 
         Args:
             name: the team's name, such as ``shop``. Its stacks are named ``shop``, ``shop-*`` and ``shop_*``.
-            edit: changes its allowance in place. It runs again after a concurrent change.
+            edit: changes its permissions and quota in place. It runs again after a concurrent change.
             adopt: give it the administrators' objects that have its names.
             kept: with `adopt`, the stacks and single services that stay with the administrators.
             force: accept privileges that make its members administrators.

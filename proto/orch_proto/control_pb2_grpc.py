@@ -441,7 +441,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetTeam(self, request, context):
-        """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that.
+        """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -67,7 +67,7 @@ class ControlStub:
     Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
     """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
     SetTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]
-    """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
+    """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that."""
     ListTeams: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]
     """A member of a team gets only that team."""
     RemoveTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]
@@ -166,7 +166,7 @@ class ControlAsyncStub(ControlStub):
     Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
     """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
     SetTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
-    """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
+    """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that."""
     ListTeams: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]  # type: ignore[assignment]
     """A member of a team gets only that team."""
     RemoveTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
@@ -376,7 +376,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.SetTeamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.TeamChange, _abc.Awaitable[_control_pb2.TeamChange]]:
-        """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
+        """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that."""
 
     @_abc_1.abstractmethod
     def ListTeams(

@@ -175,7 +175,7 @@ Global___NetworkDefaults: _TypeAlias = NetworkDefaults  # noqa: Y015
 
 @_typing.final
 class Team(_message.Message):
-    """What the services of a team may use, whoever deploys them: its allowance. See docs/guides/teams.md."""
+    """What the services of a team may use, whoever deploys them: its permissions and quota. See docs/guides/teams.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1275,7 +1275,7 @@ class PortConfig(_message.Message):
     target_port: _builtins.int
     published_port: _builtins.int
     """0: chosen by the allocator.
-    Safe: `allowance` checks it against the team's ports.
+    Safe: admission checks it against the team's ports.
     """
     mode: Global___PublishMode.ValueType
     host_ip: _builtins.str

@@ -117,7 +117,7 @@ class Fuzzer:
     async def problems(self, case: Case, role: Callers) -> list[str]:
         """Runs a case, and returns what went wrong."""
         loop: Any = asyncio.get_running_loop()
-        # A team's allowance would refuse most extreme specs before the control loops or an agent see them.
+        # A team's permissions would refuse most extreme specs before the control loops or an agent see them.
         is_admins_spec = role in Callers.ADMINS and case.method in _SERVICE_METHODS
         for _ in range(_STALL_ATTEMPTS):
             world = await self._fresh_world(has_team=not is_admins_spec)

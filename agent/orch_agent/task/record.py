@@ -56,7 +56,7 @@ class TaskRecords:
         except FileNotFoundError:
             pass
         except (OSError, DecodeError):
-            report_damage(self._policy_file, "teams have no privileges until a leader sends their allowances")
+            report_damage(self._policy_file, "teams have no privileges until a leader sends their permissions")
 
     def set_policy(self, policy: AssignedPolicy) -> None:
         """Applies and stores new policy rules."""

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from orch_cli.output.listing import Column, Listing
 from orch_cli.output.units import format_memory
-from orch_model.access.allowance import allows_privilege, directories_of, format_ports
+from orch_model.access.permissions import allows_privilege, directories_of, format_ports
 from orch_model.access.privileges import BIND, BIND_READ_ONLY, DOCKER_API, bind_privilege
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import API_ROLES

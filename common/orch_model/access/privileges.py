@@ -1,4 +1,4 @@
-"""The privileges that a task needs from its node. Its team's allowance and `orchd --deny` can withhold them.
+"""The privileges that a task needs from its node. Its team's permissions and `orchd --deny` can withhold them.
 
 Requests and rules use the same words, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``,
 ``device:/dev/fuse``, ``bind:/srv`` and ``bind-ro:/proc``.

@@ -5,14 +5,14 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 
-from orch_manager.admission.allowance import volume_owner
+from orch_manager.admission.permissions import volume_owner
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state.objects import used_ids
 from orch_manager.state.owners import all_teams
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
-from orch_model.access.allowance import directories_of
 from orch_model.access.image_scope import image_owner
+from orch_model.access.permissions import directories_of
 from orch_model.access.privileges import paths_overlap
 from orch_model.access.risks import source_directory
 from orch_model.images.image_mounts import all_images

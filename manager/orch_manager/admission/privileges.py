@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from orch_manager.admission.allowance import network_needs
+from orch_manager.admission.permissions import network_needs
 from orch_manager.state.owners import all_teams
 from orch_manager.store.tables import StoreReader
 from orch_model.access.privileges import HOW_TO_LIFT, all_privileges, first_denied, required_by_container

@@ -5,7 +5,8 @@ A request passes these steps in order (docs/internals/manager.md):
 1. The interceptor checks the request limits and authorises the caller.
 2. `validation` checks each spec on its own.
 3. `completed_spec` applies defaults and resolves references.
-4. `admit_services` checks the team's allowance and conflicts. It runs again in the transaction that stores the result.
+4. `admit_services` checks the team's permissions and conflicts. It runs again in the transaction that stores the
+   result.
 5. `ports.check_host_ports` and `route_nodes.check_proxy_ports` ask the nodes about new ports.
 6. `quotas.check_quotas` checks the new totals.
 7. `guards.admit_guards` finds and checks the guards that the request declares.
@@ -17,11 +18,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from orch_manager.admission.allowance import Allowance, set_team_constraints
 from orch_manager.admission.autoscale import keep_count
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
 from orch_manager.admission.neighbours import check_team_ports, reliance_warnings
+from orch_manager.admission.permissions import TeamPermissions, set_team_constraints
 from orch_manager.admission.pods import admit_pods
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.privileges import check_not_denied, socket_warnings
@@ -251,7 +252,7 @@ def _admit_for_owner(
     reader: StoreReader, specs: Sequence[ServiceSpec], team: str, new_networks: Mapping[str, NetworkSpec], what: str
 ) -> list[str]:
     """Applies the rules that depend on who owns the services, and returns warnings."""
-    Allowance(reader, team, new_networks, {spec.annotations.name for spec in specs}).check(specs, what)
+    TeamPermissions(reader, team, new_networks, {spec.annotations.name for spec in specs}).check(specs, what)
     check_team_ports(reader, team, specs, what)
     for spec in specs:
         set_team_constraints(spec.task, team_of(reader, team))

@@ -8,10 +8,10 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-from orch_manager.admission.allowance import Allowance
 from orch_manager.admission.guards import declare_guards
 from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
+from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.admission.proxies import admit_proxies
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
@@ -63,7 +63,7 @@ def admit_new(
     for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
         transaction.update(pruning.renamed(removed))
     if kind is not Service:
-        Allowance(transaction, team).check([spec], what)
+        TeamPermissions(transaction, team).check([spec], what)
     if kind is Network:
         try:
             SubnetPlan(transaction).take(spec)
@@ -108,7 +108,7 @@ def replace_spec(
         check_data_path_port(transaction, spec.network.data_path_port, what)
     if isinstance(item, Volume) and spec.annotations.name != name_of(item):
         raise InvalidArgument(what, "a volume cannot change its name", "create another volume")
-    Allowance(transaction, owner_of(item)).check([spec], what)
+    TeamPermissions(transaction, owner_of(item)).check([spec], what)
     if isinstance(item, Node):
         nodes.check_update(transaction, item, spec, what)
     if isinstance(item, (Secret, Config)):

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from orch_manager.admission import validation
-from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.admission.volume_policies import write_policy_labels
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
@@ -330,7 +330,7 @@ class VolumeCalls:
 
         def write(transaction: Transaction) -> None:
             team = owner_of_new(transaction, Volume, spec)
-            Allowance(transaction, team).check([spec], what)
+            TeamPermissions(transaction, team).check([spec], what)
             transaction.create(Volume(id=self._ids.new(), spec=spec, team=team))
 
         with translate_errors(what):

@@ -1,6 +1,6 @@
 """Authorises the requests of a team's members: they create, change and enter only the team's objects.
 
-What those objects may use does not depend on the caller, and `admission.allowance` checks it.
+What those objects may use does not depend on the caller, and `admission.permissions` checks it.
 The `scope` in a method's row says whether it needs a check. If that check is missing here, the call is denied.
 
 Each check resolves references exactly as its handler does. Handlers that resolve them later use `check_again`.

@@ -124,11 +124,11 @@ class DnsOrders:
         return record
 
     def _is_challenge_of(self, team: str, name: str) -> bool:
-        allowance = cluster_of(self._store).teams.get(team)
-        if allowance is None or not name.startswith(CHALLENGE_PREFIX):
+        permissions = cluster_of(self._store).teams.get(team)
+        if permissions is None or not name.startswith(CHALLENGE_PREFIX):
             return False
         host = name.removeprefix(CHALLENGE_PREFIX)
-        return any(domain_covers(domain, each) for domain in allowance.domains for each in (host, f"*.{host}"))
+        return any(domain_covers(domain, each) for domain in permissions.domains for each in (host, f"*.{host}"))
 
     async def _create(self, record: ChallengeRecord) -> DnsZone:
         """Creates a record, and returns the settings that it has used."""

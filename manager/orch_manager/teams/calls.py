@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from orch_manager.admission.allowance import Excess, describe_excesses
 from orch_manager.admission.neighbours import reliance_warnings
+from orch_manager.admission.permissions import Excess, describe_excesses
 from orch_manager.admission.quotas import check_new_quota, requested_usage
 from orch_manager.state.owners import all_teams, owner_by_name, team_of
 from orch_manager.state.queries import name_of
@@ -37,8 +37,8 @@ from orch_manager.teams.transfers import (
     with_members,
 )
 from orch_manager.teams.validation import overlaps, team_problems
-from orch_model.access.allowance import allows_privilege, directories_of
 from orch_model.access.image_scope import ImageScope, repository_of
+from orch_model.access.permissions import allows_privilege, directories_of
 from orch_model.access.privileges import BIND, is_below, normalize
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
@@ -76,7 +76,7 @@ def list_teams(reader: StoreReader, caller: Caller) -> list[TeamSummary]:
 
 
 def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
-    """Creates a team, or replaces its allowance.
+    """Creates a team, or replaces its permissions and quota.
 
     Raises:
         InvalidArgument: a setting is not valid.
@@ -147,7 +147,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     change = TeamChange(transferred=_transfer(transaction, owned, ADMINISTRATORS, what))
     if running:
         change.warnings.append(
-            f"no allowance limits the services of team {name} now, and its members chose their images and settings: "
+            f"nothing limits the services of team {name} now, and its members chose their images and settings: "
             "review them before you change them; the earlier releases of its stacks have been dropped"
         )
     change.warnings.extend(_link_warnings(team_of(transaction, name), Team()))
@@ -165,7 +165,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
 
 
 def _distrust_leftovers(transaction: Transaction, team: str) -> None:
-    """Keeps a team's services guests on others' networks, and drops the history that only its allowance held back."""
+    """Keeps a team's services guests on others' networks, and drops the history that only its permissions held back."""
     for network_id, names in guest_names(transaction, transaction.find(Service, team=team)).items():
         network = transaction.edit(Network, network_id)
         network.formerly_shared_with[:] = sorted(names.union(network.formerly_shared_with))
@@ -307,7 +307,9 @@ def _transfer(transaction: Transaction, items: Sequence[Named], owner: str, what
 
 
 def _problems(reader: StoreReader) -> set[str]:
-    """Describes what exceeds an allowance. One team's ports and names are taken from the others, so all are checked.
+    """Describes what exceeds a team's permissions.
+
+    One team's ports and names are taken from the others, so all teams are checked.
 
     A spec may still name what its team has removed, such as a container's volume. That must not block other changes.
     """

@@ -1,10 +1,10 @@
-"""Checks what is stored and what runs against a team's allowance, after that or an owner has changed."""
+"""Checks what is stored and what runs against a team's permissions, after a team or an owner has changed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager.admission.allowance import Allowance, Excess, describe_excesses, set_team_constraints
+from orch_manager.admission.permissions import Excess, TeamPermissions, describe_excesses, set_team_constraints
 from orch_manager.admission.quotas import requested_usage
 from orch_manager.releases.revisions import forget_previous
 from orch_manager.state import task_states
@@ -43,20 +43,20 @@ def active_templates(reader: StoreReader, service: Service) -> list[TaskSpec]:
 
 
 def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Config | Volume) -> list[Excess]:
-    """Returns what an object of a team, or one of its tasks, has beyond the team's objects and allowance."""
-    allowance = Allowance(reader, item.team)
+    """Returns what an object of a team, or one of its tasks, has beyond the team's objects and permissions."""
+    permissions = TeamPermissions(reader, item.team)
     if not isinstance(item, Service):
-        return list(allowance.excesses(item.spec))
-    found = [excess for spec in active_specs(item) for excess in allowance.excesses(spec)]
+        return list(permissions.excesses(item.spec))
+    found = [excess for spec in active_specs(item) for excess in permissions.excesses(spec)]
     given = [each for each in item.entrances if each.is_given]
     if given or item.guards:
         spec = copy_spec(item.spec)
         spec.endpoint.CopyFrom(
             EndpointSpec(routes=routes_among(given) + guards_as_routes(item), ports=ports_among(given))
         )
-        found += allowance.excesses(spec)
+        found += permissions.excesses(spec)
     earlier = (task for task in active_templates(reader, item) if task != item.spec.task)
-    found += [excess for task in earlier for excess in allowance.task_excesses(task)]
+    found += [excess for task in earlier for excess in permissions.task_excesses(task)]
     found += [Excess(f"a pod with {name_of(mate)}") for mate in pod_services(reader, item) if mate.team != item.team]
     if constraints := tuple(team_of(reader, item.team).constraints):
         found += _excluded_nodes(reader, item, constraints)
@@ -125,7 +125,9 @@ def fit_service(transaction: Transaction, service: Service) -> list[str]:
     set_team_constraints(edited.spec.task, team)
     if service.HasField("previous"):
         set_team_constraints(edited.previous.spec.task, team)
-        if service.team and (excesses := list(Allowance(transaction, service.team).excesses(service.previous.spec))):
+        if service.team and (
+            excesses := list(TeamPermissions(transaction, service.team).excesses(service.previous.spec))
+        ):
             warnings.append(drop_rollback_target(edited, excesses))
     if edited != service:
         transaction.update(edited)

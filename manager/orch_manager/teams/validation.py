@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import product
 
-from orch_model.access.allowance import directories_of, format_ports
+from orch_model.access.permissions import directories_of, format_ports
 from orch_model.access.privileges import ADMIN_SOCKET, paths_overlap, privilege_problem
 from orch_model.access.teams import starts_with_team, team_name_problem, team_names
 from orch_model.ingress.rules import domain_covers

@@ -98,7 +98,7 @@ TEAM_PORTS: Final = _group.add(
     "ports that a team may publish", 1024, "count", "limit", "an eighth of a node's port table"
 )
 TEAM_FIRST_PORT: Final = _group.add(
-    "lowest port of a team", 1024, "port", "default", "unprivileged; its allowance can list other ports"
+    "lowest port of a team", 1024, "port", "default", "unprivileged; its permissions can list other ports"
 )
 TEAM_LAST_UDP_PORT: Final = _group.add(
     "highest published UDP port of a team", 32_767, "port", "default", "tasks send from the ports above it"

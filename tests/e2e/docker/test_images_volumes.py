@@ -110,7 +110,7 @@ def test_volume_prune_spares_named_volumes(docker: DockerCli, api: ApiClient) ->
 
 
 def test_driver_options_are_checked(playground: Playground, docker: DockerCli, api: ApiClient) -> None:
-    """Options obey a team's allowance, never show a password, go with their volume and cannot hide existing data."""
+    """Options obey a team's permissions, never show a password, go with their volume and cannot hide existing data."""
     create = ("volume", "create", "opts", "-o", "device=/x", "-o")
     refusals = (("type=nfs", "network-volumes"), ("type=proc", "privileged"), ("size=1", "not an option"))
     with playground.team("opts"):

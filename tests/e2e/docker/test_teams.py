@@ -96,7 +96,7 @@ def test_a_link_swapped_in_after_the_check_is_not_mounted(crew: Crew, tmp_path: 
     assert not list(tmp_path.iterdir())
 
 
-def test_the_allowance_binds_administrators_too(crew: Crew) -> None:
+def test_the_permissions_bind_administrators_too(crew: Crew) -> None:
     """Nobody adds a privilege or another owner's volume to the team's services, or takes away what they use."""
     admin, docker = crew.cluster.orch, DockerCli(crew.cluster)
     deploy = ("deploy", "--grant", "--name=crew", crew.cluster.file(stack(pid="host")))

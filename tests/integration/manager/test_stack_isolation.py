@@ -40,7 +40,7 @@ async def drain(stream: Any) -> list[Any]:
 
 @pytest.mark.slow
 def test_a_deployer_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
-    """Allowances, objects, changes, logs and commands are available to the stack's owner only."""
+    """Permissions, objects, changes, logs and commands are available to the stack's owner only."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:

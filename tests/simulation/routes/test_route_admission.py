@@ -425,7 +425,7 @@ async def test_an_attacker_does_not_fill_the_proxy_with_servers(world: World) ->
 
 
 @simulated
-async def test_an_automatic_rollback_evades_no_limit_and_no_allowance(world: World) -> None:
+async def test_an_automatic_rollback_evades_no_limit_and_no_permission_check(world: World) -> None:
     """The hosts that it could restore still count, and their domain cannot pass to another team meanwhile."""
     settings = "deploy: {update_config: {failure_action: rollback}}"
     first, second = (", ".join(f"h{n}.{name}.test" for n in range(defaults.TEAM_HOSTS)) for name in "ab")

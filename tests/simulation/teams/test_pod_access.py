@@ -1,4 +1,4 @@
-"""A pod is no way into another owner's service, or to more than a team's allowance."""
+"""A pod is no way into another owner's service, or to more than a team's permissions."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_a_team_cannot_replace_the_missing_target_of_others(cluster: PodCl
 
 
 @simulated
-async def test_no_member_exceeds_the_allowance(cluster: PodCluster) -> None:
+async def test_no_member_exceeds_the_permissions(cluster: PodCluster) -> None:
     """An administrator cannot put privileges beside what a deployer wrote. A pod stays within its stack."""
     await cluster.set_team()
     await cluster.deploy(DEPLOYER, stack(member("vpn"), member("app", "vpn")))
@@ -105,7 +105,7 @@ async def test_no_member_exceeds_the_allowance(cluster: PodCluster) -> None:
 
 
 @pytest.mark.parametrize("what", ["the sysctl", "privileged"])
-def test_a_team_gets_no_task_beyond_its_allowance_to_join(what: str) -> None:
+def test_a_team_gets_no_task_beyond_its_permissions_to_join(what: str) -> None:
     """Not even after the target's spec has been replaced with a harmless one, while its tasks run on."""
 
     async def scenario(cluster: PodCluster) -> None:

@@ -1,4 +1,4 @@
-"""Teams are created, narrowed and removed without leaving anything beyond an allowance."""
+"""Teams are created, narrowed and removed without leaving anything beyond their permissions."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ async def test_teams_do_not_overlap(cluster: TeamCluster) -> None:
 
 
 @simulated
-async def test_an_allowance_stays_until_nothing_can_use_it(cluster: TeamCluster) -> None:
+async def test_a_permission_stays_until_nothing_can_use_it(cluster: TeamCluster) -> None:
     """That includes the stable version beside a canary. No rollback brings it back afterwards."""
     await set_team(cluster, privileges=["bind:/srv/shop"])
     for spec in (mounting("web", "/srv/shop"), mounting("web")):

@@ -1,4 +1,4 @@
-"""After any requests by any callers, teams are within their allowances and have not touched each other's objects.
+"""After any requests by any callers, teams are within their permissions and have not touched each other's objects.
 
 The calls pass the manager's interceptor, as those of the CLI, Docker's API, the web UI and tasks' sockets do.
 The rules are written out again here, so that a fault in the manager's own rules cannot hide itself.
@@ -236,7 +236,7 @@ def changed_owners(events: list[Any]) -> set[str]:
 @pytest.mark.guarantee("access control cannot be bypassed")
 @pytest.mark.long
 @pytest.mark.parametrize("seed", sampled_in_ci(range(13), 0, 1, 2, 3))
-def test_teams_stay_within_their_allowances_and_objects(seed: int) -> None:
+def test_teams_stay_within_their_permissions_and_objects(seed: int) -> None:
     """It would prove nothing if every request were refused, so some must succeed."""
     with asyncio.Runner(loop_factory=MeteredLoop) as runner:
         assert runner.run(play(seed)).total() >= 5
@@ -246,4 +246,4 @@ def test_teams_stay_within_their_allowances_and_objects(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(13, 100))
 def test_more_sequences(seed: int) -> None:
     """The property holds for more seeds than CI has time for."""
-    test_teams_stay_within_their_allowances_and_objects(seed)
+    test_teams_stay_within_their_permissions_and_objects(seed)

@@ -198,14 +198,14 @@ class Playground:
     # ---- access ----------------------------------------------------------------------------------
 
     @contextmanager
-    def team(self, name: str, *, kept: Iterable[str] = (), **allowance: Any) -> Iterator[None]:
+    def team(self, name: str, *, kept: Iterable[str] = (), **permissions: Any) -> Iterator[None]:
         """Has a team within a block, and then removes it with its stacks and members. Takes the fields of `Team`.
 
         The team adopts what has its names, except the stacks in `kept`, and binds administrators too. On a shared
         playground, choose a name that no other module uses.
         """
         creation = control_pb2.SetTeamRequest(
-            team=specs_pb2.Team(name=name, **allowance), adopt=True, kept=kept, force=True
+            team=specs_pb2.Team(name=name, **permissions), adopt=True, kept=kept, force=True
         )
         self._call_any(lambda stub: stub.SetTeam(creation, timeout=COMMAND_TIMEOUT_S))
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Stack
@@ -26,10 +26,10 @@ def apply_request(name: str = "shop", *services: ServiceSpec, **fields: list[str
     return control.ApplyStackRequest(spec=StackSpec(name=name, services=services or (service(),), **fields))  # type: ignore[arg-type]
 
 
-def state_with(*items: tuple[Any, str, str], **allowance: Any) -> State:
+def state_with(*items: tuple[Any, str, str], **permissions: Any) -> State:
     """Returns a state with the teams shop and blog, and one object for each kind, name and owner."""
     state = State()
-    state.put(Cluster(id="cluster", teams={"shop": Team(name="shop", **allowance), "blog": Team(name="blog")}))
+    state.put(Cluster(id="cluster", teams={"shop": Team(name="shop", **permissions), "blog": Team(name="blog")}))
     for kind, name, owner in items:
         item = kind(id=f"id-{name}", team=owner)
         (item if kind is Stack else item.spec).annotations.name = name
@@ -38,5 +38,5 @@ def state_with(*items: tuple[Any, str, str], **allowance: Any) -> State:
 
 
 def admit(state: State, spec: Any) -> None:
-    """Checks a resolved spec against the allowance of team shop."""
-    Allowance(state, "shop").check([spec], "cannot deploy")
+    """Checks a resolved spec against the permissions of team shop."""
+    TeamPermissions(state, "shop").check([spec], "cannot deploy")

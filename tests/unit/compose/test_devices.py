@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_compose.export import export_stack
-from orch_model.access.allowance import allows_privilege
+from orch_model.access.permissions import allows_privilege
 from orch_model.access.privileges import all_privileges, required_by_container
 from orch_proto.specs_pb2 import Team
 from orch_proto.types_pb2 import DeviceRequest

@@ -17,7 +17,7 @@ from typing import Final
 from orch_agent.errors import TaskFailure
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_target
-from orch_model.access.allowance import allows_privilege, directories_of
+from orch_model.access.permissions import allows_privilege, directories_of
 from orch_model.access.privileges import (
     BIND,
     HOW_TO_LIFT,

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Final
 
-from orch_manager.admission.allowance import Allowance
 from orch_manager.admission.guards import admit_guards
+from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
@@ -142,7 +142,7 @@ class DeploymentPlanner:
         )
         # After the services, whose refusal usually covers the whole stack.
         parts = (*self._spec.networks, *self._spec.secrets, *self._spec.configs, *self._spec.volumes)
-        Allowance(self._reader, self._team).check(parts, self._what)
+        TeamPermissions(self._reader, self._team).check(parts, self._what)
         if not self._team:
             changes = [(write.spec, write.current) for write in writes]
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)

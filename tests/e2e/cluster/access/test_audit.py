@@ -50,7 +50,7 @@ def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) 
 
 
 def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
-    """Denials by role, quota, allowance and node appear with their original caller, whichever manager recorded them."""
+    """Denials by role, quota, permissions and node name their original caller, whichever manager recorded them."""
     follower, other = sorted({1, 2, 3} - {healthy_cluster.leader()})
     healthy_cluster.orch("team", "set", "shop", "--adopt", "--tasks", "1", "--memory", "1G")
     healthy_cluster.orch("team", "set", "shop", "--memory", "unlimited")
@@ -72,10 +72,10 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
         "deploy", "--name", "shop", healthy_cluster.file(web("deploy: {replicas: 2}"))
     )
     assert "privileged" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("privileged: true")))
-    read, _, quota, allowance = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
+    read, _, quota, permissions = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
-    assert allowance["privileges"] == ["privileged"]
+    assert permissions["privileges"] == ["privileged"]
     healthy_cluster.orch("cluster", "user", "rm", "dave")
     healthy_cluster.orch("team", "rm", "shop")
 

@@ -16,7 +16,7 @@ networks:
 """
 
 
-def test_a_team_needs_an_allowance_for_the_option(clean: Playground) -> None:
+def test_a_team_needs_permission_for_the_option(clean: Playground) -> None:
     """The option is refused until an administrator follows the advice in the refusal."""
     with clean.team("cloud"):
         assert "orch team set cloud --allow cloud-metadata" in clean.deploy("cloud", STACK, ok=False).stderr

@@ -85,7 +85,7 @@ def test_raw_sockets_on_the_hosts_network_must_be_asked_for() -> None:
 
 @pytest.mark.parametrize("added", [[], ["NET_RAW"]])
 def test_a_teams_task_has_raw_sockets_only_if_it_asks(added: list[str]) -> None:
-    """Asking takes an allowance."""
+    """A team needs permission to ask."""
     owned = task(cap_add=added)
     owned.team = "shop"
     bounding = container_config(owned, IMAGE, ["x"], [], NODE).capabilities

@@ -14,7 +14,7 @@ from orch_agent.task.setup.container_config import container_config
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_images.model import ImageConfig
 from orch_model.access import privileges
-from orch_model.access.allowance import allows_privilege
+from orch_model.access.permissions import allows_privilege
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec, Team

@@ -50,7 +50,7 @@ def mounting(driver: str = "local", **options: str) -> ServiceSpec:
     ],
 )
 def test_file_systems_need_policies(kind: str, device: str, options: str, needed: str) -> None:
-    """A volume gives no access that its node or its team's allowance withholds."""
+    """A volume gives no access that its node or its team's permissions withhold."""
     container = mounting(type=kind, device=device, o=options).task.container
     assert ",".join(privileges.required_by_container(container)) == needed
     assert bool(list(escalations(container))) == (kind != "tmpfs")

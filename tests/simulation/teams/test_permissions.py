@@ -1,4 +1,4 @@
-"""Every way to write a team's object checks the allowance, whoever calls."""
+"""Every way to write a team's object checks the permissions, whoever calls."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Keeps a team's specs to its own objects and its allowance, whoever writes them.
+"""Keeps a team's specs to its own objects and its permissions, whoever writes them.
 
-A write of a spec, a change of a team and the conversion of old state all ask `Allowance`. So every stored spec and
-every unfinished task of a team fits, and nothing needs to be protected from its own team.
+A write of a spec, a change of a team and the conversion of old state all ask `TeamPermissions`. So every stored spec
+and every unfinished task of a team fits, and nothing needs to be protected from its own team.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.volume_copies import volume_sources
 from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader
-from orch_model.access.allowance import allows_host, allows_privilege, forbidden_settings, format_ports, lists_port
 from orch_model.access.confinement import escalations
 from orch_model.access.image_scope import image_owner
+from orch_model.access.permissions import allows_host, allows_privilege, forbidden_settings, format_ports, lists_port
 from orch_model.access.privileges import ADMIN_SOCKET, all_privileges, required_by_container, required_to_mount
 from orch_model.access.risks import fewest_rules, rule_for
 from orch_model.access.task_access import socket_access
@@ -55,8 +55,8 @@ class Excess(NamedTuple):
     route: str = ""
 
 
-class Allowance:
-    """Finds what resolved specs have beyond a team's objects and allowance.
+class TeamPermissions:
+    """Finds what resolved specs have beyond a team's objects and permissions.
 
     Args:
         reader: the cluster state.
