@@ -17,7 +17,7 @@ from orch._node_calls import ask_nodes
 from orch._nodes import Nodes
 from orch._services import Services
 from orch._usage import RequestCounts, read_requests
-from orch_model.ingress.guards import assigned_guards
+from orch_model.ingress.access_rules import assigned_access_rules
 from orch_model.ingress.listing import ServiceRoute, routes_digest, service_routes
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.route_problems import NO_INGRESS, route_problems, serving_nodes
@@ -116,9 +116,11 @@ class Routes:
             delays = [each.certificate.delay for each in routes if each.route.host in hosts and each.certificate.delay]
             reason = f": {delays[0]}" if delays else ""
             return RouteReport(routes, problems, (), f"the certificate for {_some(hosts)}{reason}")
-        expiries = {each.route.host: 0 if each.is_covered else each.certificate.not_after_unix_ms for each in routes}
-        guards = map(assigned_guards, services.values())
-        digest = routes_digest((each.route for each in routes), expiries.__getitem__, guards)
+        expiries = {
+            each.route.host: 0 if each.is_served_by_wildcard else each.certificate.not_after_unix_ms for each in routes
+        }
+        rules_by_host = map(assigned_access_rules, services.values())
+        digest = routes_digest((each.route for each in routes), expiries.__getitem__, rules_by_host)
         call = NodeCall(routes_served=RoutesServedCall(service_ids=services, digest=digest))
         served = known.served.setdefault(digest, set())
         unconfirmed = {node.id for node in nodes} - served

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from orch_compose.merge import merge_service
 from orch_compose.paths import rebase_service
-from orch_compose.replaced_guards import warn_of_replaced_guard
+from orch_compose.replaced_access_rules import warn_of_replaced_access_rules
 from orch_compose.syntax.budget import Budget, node_size
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null
 from orch_compose.syntax.report import Report
@@ -89,7 +89,7 @@ class ExtendsResolver:
                     base = rebase_service(base, file.directory)
                 own = {word: value for word, value in child.entries.items() if word != "extends"}
                 merged = merge_service(base, replace(child, entries=own))
-                warn_of_replaced_guard(MappingView(child, f"services.{name[1]}", self._report), base, merged)
+                warn_of_replaced_access_rules(MappingView(child, f"services.{name[1]}", self._report), base, merged)
                 base = merged
             self._resolved[name] = base
             file = child_file

@@ -16,7 +16,7 @@ from orch_compose.extends import ExtendsResolver
 from orch_compose.merge import as_pairs, merge_files
 from orch_compose.paths import change_entries, each_item, each_named, rebase_project
 from orch_compose.project import ReadFile
-from orch_compose.replaced_guards import merge_with_warnings
+from orch_compose.replaced_access_rules import merge_with_warnings
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.dotenv import EnvFileError, parse_either_dialect
 from orch_compose.syntax.encoding import decode, valid_text

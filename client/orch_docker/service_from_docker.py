@@ -104,7 +104,7 @@ def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Ite
                 setting.set_from_text(spec, text)
             except ValueError as error:
                 raise body.error("Labels", f"{setting.label}={text}: {error}") from error
-    _keep_guards(spec, stored)
+    _keep_access_rules(spec, stored)
     yield from ignored_labels(spec)
     kept = set(map(route_name, spec.endpoint.routes))
     for name in map(route_name, stored.endpoint.routes):
@@ -112,15 +112,17 @@ def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Ite
             yield f"{name} is no longer routed to this service: the label {SETTINGS['routes'].label} does not list it"
 
 
-def _keep_guards(spec: ServiceSpec, stored: ServiceSpec) -> None:
-    """Keeps the guards if the label of the routes has not changed. After a rollback, it is older than they are."""
+def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
+    """Keeps the access rules if the routes' label has not changed. After a rollback, the label is out of date."""
     label = SETTINGS["routes"].label
     if spec.annotations.labels.get(label) != stored.annotations.labels.get(label):
         return
-    guards = {route_name(route): route.guard for route in stored.endpoint.routes if route.HasField("guard")}
+    rules_by_host = {
+        route_name(route): route.access_rules for route in stored.endpoint.routes if route.HasField("access_rules")
+    }
     for route in spec.endpoint.routes:
-        if route_name(route) in guards:
-            route.guard.CopyFrom(guards[route_name(route)])
+        if route_name(route) in rules_by_host:
+            route.access_rules.CopyFrom(rules_by_host[route_name(route)])
 
 
 def _is_label_due(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) -> bool:

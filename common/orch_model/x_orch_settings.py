@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
-from orch_model.ingress.one_line import hosts_with_another_guard, set_routes
+from orch_model.ingress.one_line import hosts_with_other_access_rules, set_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.services.port_checks import set_port_check
 from orch_model.volumes.policies import misspelt_labels
@@ -294,8 +294,9 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
     on_service = set(spec.annotations.labels)
     on_container = set(spec.task.container.labels) - {ROLE_LABEL, PREFIX_LABEL}  # these two also work there
     routes_label = SETTINGS["routes"].label
-    for host in hosts_with_another_guard(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
-        yield f"{host} has another guard than the label {routes_label} says: set the route again, or correct the label"
+    for host in hosts_with_other_access_rules(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
+        advice = "set the route again, or correct the label"
+        yield f"{host} has other access rules than the label {routes_label} says: {advice}"
     for label in sorted(on_service | on_container):
         option = re.fullmatch(r"orch\.(?:routes?\.)?(\w+)", label)
         if option and option[1] in ROUTE_OPTIONS:

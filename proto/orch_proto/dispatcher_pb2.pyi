@@ -1686,19 +1686,19 @@ class ServiceEndpoints(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
-    class GuardsEntry(_message.Message):
+    class ProtectedHostsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
         VALUE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         @_builtins.property
-        def value(self) -> Global___AssignedGuard: ...
+        def value(self) -> Global___AssignedAccessRules: ...
         def __init__(
             self,
             *,
             key: _builtins.str = ...,
-            value: Global___AssignedGuard | None = ...,
+            value: Global___AssignedAccessRules | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1720,7 +1720,7 @@ class ServiceEndpoints(_message.Message):
     STACK_NAME_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     HAS_STANDBY_PORTS_FIELD_NUMBER: _builtins.int
-    GUARDS_FIELD_NUMBER: _builtins.int
+    PROTECTED_HOSTS_FIELD_NUMBER: _builtins.int
     ROUTE_OWNER_FIELD_NUMBER: _builtins.int
     IS_STOPPED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
@@ -1760,8 +1760,8 @@ class ServiceEndpoints(_message.Message):
         """By spec_version, for the tasks that differ from `routes`, `ports` and `proxy_protocol`."""
 
     @_builtins.property
-    def guards(self) -> _containers.MessageMap[_builtins.str, Global___AssignedGuard]:
-        """By host. Nodes ignore `Route.guard`."""
+    def protected_hosts(self) -> _containers.MessageMap[_builtins.str, Global___AssignedAccessRules]:
+        """By host. Nodes ignore `Route.access_rules`."""
 
     def __init__(
         self,
@@ -1780,20 +1780,20 @@ class ServiceEndpoints(_message.Message):
         stack_name: _builtins.str = ...,
         targets: _abc.Mapping[_builtins.int, Global___RevisionTargets] | None = ...,
         has_standby_ports: _builtins.bool = ...,
-        guards: _abc.Mapping[_builtins.str, Global___AssignedGuard] | None = ...,
+        protected_hosts: _abc.Mapping[_builtins.str, Global___AssignedAccessRules] | None = ...,
         route_owner: _builtins.str = ...,
         is_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "guards", b"guards", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "protected_hosts", b"protected_hosts", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
 
 @_typing.final
-class AssignedGuard(_message.Message):
+class AssignedAccessRules(_message.Message):
     """A Guard as a node applies it."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1837,7 +1837,7 @@ class AssignedGuard(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AssignedGuard: _TypeAlias = AssignedGuard  # noqa: Y015
+Global___AssignedAccessRules: _TypeAlias = AssignedAccessRules  # noqa: Y015
 
 @_typing.final
 class RevisionTargets(_message.Message):

@@ -1226,19 +1226,19 @@ class Service(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class GuardsEntry(_message.Message):
+    class ProtectedHostsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
         VALUE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         @_builtins.property
-        def value(self) -> Global___HostGuard: ...
+        def value(self) -> Global___HostAccessRules: ...
         def __init__(
             self,
             *,
             key: _builtins.str = ...,
-            value: Global___HostGuard | None = ...,
+            value: Global___HostAccessRules | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1247,19 +1247,19 @@ class Service(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
-    class EndedGuardsEntry(_message.Message):
+    class RemovedAccessRulesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
         VALUE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         @_builtins.property
-        def value(self) -> Global___EndedGuard: ...
+        def value(self) -> Global___RemovedAccessRules: ...
         def __init__(
             self,
             *,
             key: _builtins.str = ...,
-            value: Global___EndedGuard | None = ...,
+            value: Global___RemovedAccessRules | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1299,9 +1299,9 @@ class Service(_message.Message):
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAILING_ROUTES_FIELD_NUMBER: _builtins.int
-    GUARDS_FIELD_NUMBER: _builtins.int
-    COVERED_HOSTS_FIELD_NUMBER: _builtins.int
-    ENDED_GUARDS_FIELD_NUMBER: _builtins.int
+    PROTECTED_HOSTS_FIELD_NUMBER: _builtins.int
+    WILDCARD_SERVED_HOSTS_FIELD_NUMBER: _builtins.int
+    REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1381,15 +1381,17 @@ class Service(_message.Message):
         """The routes whose requests fail, sorted by host and path."""
 
     @_builtins.property
-    def guards(self) -> _containers.MessageMap[_builtins.str, Global___HostGuard]:
-        """The guards in force on the hosts of its routes and on `covered_hosts`. See docs/decisions/0103-guards.md."""
+    def protected_hosts(self) -> _containers.MessageMap[_builtins.str, Global___HostAccessRules]:
+        """The access rules in force on the hosts of its routes and on `wildcard_served_hosts`.
+        See docs/decisions/0103-access-rules.md.
+        """
 
     @_builtins.property
-    def covered_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The guarded hosts that have no route left, and that its wildcards serve. Sorted."""
+    def wildcard_served_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The protected hosts that have no route left, and that its wildcards serve. Sorted."""
 
     @_builtins.property
-    def ended_guards(self) -> _containers.MessageMap[_builtins.str, Global___EndedGuard]:
+    def removed_access_rules(self) -> _containers.MessageMap[_builtins.str, Global___RemovedAccessRules]:
         """As in Stack, for a service that has none."""
 
     def __init__(
@@ -1427,13 +1429,13 @@ class Service(_message.Message):
         is_skipped: _builtins.bool = ...,
         stopped_since_unix_ms: _builtins.int = ...,
         failing_routes: _abc.Iterable[Global___FailingRoute] | None = ...,
-        guards: _abc.Mapping[_builtins.str, Global___HostGuard] | None = ...,
-        covered_hosts: _abc.Iterable[_builtins.str] | None = ...,
-        ended_guards: _abc.Mapping[_builtins.str, Global___EndedGuard] | None = ...,
+        protected_hosts: _abc.Mapping[_builtins.str, Global___HostAccessRules] | None = ...,
+        wildcard_served_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "ended_guards", b"ended_guards", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1447,19 +1449,19 @@ class Service(_message.Message):
 Global___Service: _TypeAlias = Service  # noqa: Y015
 
 @_typing.final
-class EndedGuard(_message.Message):
+class RemovedAccessRules(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LAST_FIELD_NUMBER: _builtins.int
     IS_REPLACED_FIELD_NUMBER: _builtins.int
     is_replaced: _builtins.bool
-    """The host has been served without it since, openly or by its wildcard. It returns only in place of an older guard."""
+    """The host has been served without them since, openly or by its wildcard. They return only in place of older rules."""
     @_builtins.property
-    def last(self) -> Global___HostGuard: ...
+    def last(self) -> Global___HostAccessRules: ...
     def __init__(
         self,
         *,
-        last: Global___HostGuard | None = ...,
+        last: Global___HostAccessRules | None = ...,
         is_replaced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
@@ -1468,35 +1470,35 @@ class EndedGuard(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EndedGuard: _TypeAlias = EndedGuard  # noqa: Y015
+Global___RemovedAccessRules: _TypeAlias = RemovedAccessRules  # noqa: Y015
 
 @_typing.final
-class HostGuard(_message.Message):
+class HostAccessRules(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    GUARD_FIELD_NUMBER: _builtins.int
+    ACCESS_RULES_FIELD_NUMBER: _builtins.int
     LOGIN_OWNER_FIELD_NUMBER: _builtins.int
     LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     login_owner: _builtins.str
-    """Identifies the stack or service that may answer `guard.login`."""
+    """Identifies the stack or service that may answer `rules.login`."""
     login_route_path: _builtins.str
-    """The path of the route that `guard.login` has led to. No route with a shorter one may answer it."""
+    """The path of the route that `rules.login` has led to. No route with a shorter one may answer it."""
     @_builtins.property
-    def guard(self) -> _types_pb2.Guard: ...
+    def access_rules(self) -> _types_pb2.AccessRules: ...
     def __init__(
         self,
         *,
-        guard: _types_pb2.Guard | None = ...,
+        access_rules: _types_pb2.AccessRules | None = ...,
         login_owner: _builtins.str = ...,
         login_route_path: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_rules", b"access_rules"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "login_owner", b"login_owner", "login_route_path", b"login_route_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_rules", b"access_rules", "login_owner", b"login_owner", "login_route_path", b"login_route_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HostGuard: _TypeAlias = HostGuard  # noqa: Y015
+Global___HostAccessRules: _TypeAlias = HostAccessRules  # noqa: Y015
 
 @_typing.final
 class Entrance(_message.Message):
@@ -2322,19 +2324,19 @@ class Stack(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class EndedGuardsEntry(_message.Message):
+    class RemovedAccessRulesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
         VALUE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         @_builtins.property
-        def value(self) -> Global___EndedGuard: ...
+        def value(self) -> Global___RemovedAccessRules: ...
         def __init__(
             self,
             *,
             key: _builtins.str = ...,
-            value: Global___EndedGuard | None = ...,
+            value: Global___RemovedAccessRules | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -2351,7 +2353,7 @@ class Stack(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
-    ENDED_GUARDS_FIELD_NUMBER: _builtins.int
+    REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
@@ -2372,8 +2374,8 @@ class Stack(_message.Message):
         """Newest first, at most 10."""
 
     @_builtins.property
-    def ended_guards(self) -> _containers.MessageMap[_builtins.str, Global___EndedGuard]:
-        """The last guards of the hosts that have none now, and that a rollback could restore."""
+    def removed_access_rules(self) -> _containers.MessageMap[_builtins.str, Global___RemovedAccessRules]:
+        """The last access rules of the hosts that have none now, and that a rollback could restore."""
 
     def __init__(
         self,
@@ -2387,11 +2389,11 @@ class Stack(_message.Message):
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
         stopped_since_unix_ms: _builtins.int = ...,
-        ended_guards: _abc.Mapping[_builtins.str, Global___EndedGuard] | None = ...,
+        removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "ended_guards", b"ended_guards", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1349,7 +1349,7 @@ class Route(_message.Message):
     REDIRECT_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ID_FIELD_NUMBER: _builtins.int
-    GUARD_FIELD_NUMBER: _builtins.int
+    ACCESS_RULES_FIELD_NUMBER: _builtins.int
     STICKY_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     HSTS_S_FIELD_NUMBER: _builtins.int
@@ -1373,8 +1373,8 @@ class Route(_message.Message):
     hsts_s: _builtins.int
     """The max-age of Strict-Transport-Security. Unset for no header; 0 makes browsers forget an earlier one."""
     @_builtins.property
-    def guard(self) -> Global___Guard:
-        """Only without `path`. It declares the guard of the whole host; `Service.guards` has the one in force."""
+    def access_rules(self) -> Global___AccessRules:
+        """Only without `path`. It declares the rules of the whole host; `Service.protected_hosts` has those in force."""
 
     def __init__(
         self,
@@ -1386,14 +1386,14 @@ class Route(_message.Message):
         redirect: _builtins.str = ...,
         certificate: _builtins.str = ...,
         certificate_id: _builtins.str = ...,
-        guard: Global___Guard | None = ...,
+        access_rules: Global___AccessRules | None = ...,
         sticky: _builtins.bool = ...,
         protocol: Global___RouteProtocol.ValueType = ...,
         hsts_s: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "guard", b"guard", "hsts_s", b"hsts_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "access_rules", b"access_rules", "hsts_s", b"hsts_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "certificate", b"certificate", "certificate_id", b"certificate_id", "guard", b"guard", "host", b"host", "hsts_s", b"hsts_s", "path", b"path", "port", b"port", "protocol", b"protocol", "redirect", b"redirect", "sticky", b"sticky", "strip_path", b"strip_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "access_rules", b"access_rules", "certificate", b"certificate", "certificate_id", b"certificate_id", "host", b"host", "hsts_s", b"hsts_s", "path", b"path", "port", b"port", "protocol", b"protocol", "redirect", b"redirect", "sticky", b"sticky", "strip_path", b"strip_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__hsts_s: _TypeAlias = _typing.Literal["hsts_s"]  # noqa: Y015
     _WhichOneofArgType__hsts_s: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s"]  # noqa: Y015
@@ -1402,7 +1402,7 @@ class Route(_message.Message):
 Global___Route: _TypeAlias = Route  # noqa: Y015
 
 @_typing.final
-class Guard(_message.Message):
+class AccessRules(_message.Message):
     """Who may use a host. A request must pass each part that is set, unless its path is public."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1440,7 +1440,7 @@ class Guard(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Guard: _TypeAlias = Guard  # noqa: Y015
+Global___AccessRules: _TypeAlias = AccessRules  # noqa: Y015
 
 @_typing.final
 class VirtualIp(_message.Message):

@@ -1,6 +1,6 @@
 """Measures routes on three nodes: how long users wait, and what the proxy costs.
 
-    python tests/bench/routes.py [--rounds 3] [--only certificate wake faults cost guards]
+    python tests/bench/routes.py [--rounds 3] [--only certificate wake faults cost access_rules]
 
 certificate: from the start of `orch deploy` until every node serves a certificate from the ACME server.
 wake: from an idle service's first successful health check to the first response, with 200 requests waiting.
@@ -9,7 +9,7 @@ cost: memory and requests per CPU-second with 200 domains. The baseline is a han
 which reaches the same task through the same port of the router. It runs with as many threads as orch's, and with one.
 A third baseline also removes and adds the same headers as a route.
 All figures include the kernel's work for the packets that HAProxy sends.
-guards: requests per CPU-second with each kind of guard, compared with an open route.
+access_rules: requests per CPU-second with each kind of access rule, compared with an open route.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ def cost(lab: Lab, rounds: int) -> None:
             print(f"{name} after the load: {ours:.1f} MiB, baseline {theirs:.1f} MiB, ratio {ours / theirs:.2f}")
 
 
-def guards(lab: Lab, rounds: int) -> None:
+def access_rules(lab: Lab, rounds: int) -> None:
     playground = lab.playground
     kinds: dict[str, dict[str, object]] = {
         "open": {},
@@ -223,9 +223,9 @@ def guards(lab: Lab, rounds: int) -> None:
         "passwords": {"passwords": "users"},
         "login": {"login": "open.example.com/verify"},
     }
-    web = service(*({"host": f"{kind}.example.com", **guard} for kind, guard in kinds.items())) | placed_on(1)
+    web = service(*({"host": f"{kind}.example.com", **rules} for kind, rules in kinds.items())) | placed_on(1)
     secrets = {"users": {"file": playground.file(f"{ACCOUNT}\n")}}
-    playground.deploy("guards", json.dumps({"services": {"web": web}, "secrets": secrets}), limit_s=150)
+    playground.deploy("protected", json.dumps({"services": {"web": web}, "secrets": secrets}), limit_s=150)
     for kind in kinds:
         lab.sites(f"{kind}.example.com")
     pids, address = [lab.haproxies(1)[-1].pid], f"{playground.node.address}:443"
@@ -239,7 +239,7 @@ def rss_bytes(pid: int) -> int:
 
 def main() -> None:
     """Runs the benchmark."""
-    parts = {part.__name__: part for part in (certificate, wake, faults, cost, guards)}
+    parts = {part.__name__: part for part in (certificate, wake, faults, cost, access_rules)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))

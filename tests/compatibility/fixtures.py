@@ -107,7 +107,7 @@ async def running_store(release: Release, directory: Path) -> AsyncIterator[Stor
 
 
 def wiki_status(cluster: Playground, credentials: str) -> str:
-    """Returns the HTTP status of the guarded host, through the worker, for a NAME:PASSWORD."""
+    """Returns the HTTP status of the protected host, through the worker, for a NAME:PASSWORD."""
     options = ["-sk", "-m10", "--noproxy", "*", "-o/dev/null", "-w%{http_code}", "-u", credentials]
     command = ["curl", *options, "--connect-to", f"::{cluster.nodes[1].address}:", "https://wiki.localhost/"]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout

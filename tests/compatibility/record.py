@@ -117,7 +117,7 @@ def add_removed_stack(cluster: Playground) -> None:
 
 
 def add_office(cluster: Playground, out: Path) -> None:
-    """Leaves guards, counted requests, a standby, a diverged copy, a stopped service and a canary that waits."""
+    """Leaves access rules, counted requests, a standby, a diverged copy, a stopped service and a canary that waits."""
     run = partial(cluster.orch, limit_s=_LIMIT_S)
     deploy = ("deploy", "--grant", "--name", "office", str(shutil.copy(DIRECTORY / "office.yml", out)))
     run(*deploy, env={"RELEASE": "1"})

@@ -176,7 +176,7 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
 
 
 def check_office(cluster: Playground) -> None:
-    """The guard holds, the canary still waits, a removed service has its log, and both pools have their data."""
+    """The access rules hold, the canary still waits, a removed service has its log, and both pools have their data."""
     wait_for(lambda: wiki_status(cluster, VARIABLES["STAFF"]) == "200", "the route")
     assert wiki_status(cluster, "ann:wrong") == "401"
     assert {task.spec.container.env[0] for task in cluster.running("office_wiki")} == {"RELEASE=1", "RELEASE=2"}

@@ -78,8 +78,8 @@ def stack(source: str) -> StackSpec:
 
 def routes(source: str) -> None:
     for route in one_line.parse_routes(source):
-        words = options.guard_words(route)
-        assert one_line.parse_routes(",".join(["a.test", *words]))[0].guard == route.guard
+        words = options.access_rule_words(route)
+        assert one_line.parse_routes(",".join(["a.test", *words]))[0].access_rules == route.access_rules
 
 
 def dockerfile(source: str) -> None:

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from orch_agent.ingress import error_pages, front_rules, guard_rules, route_entry, sticky
+from orch_agent.ingress import access_checks, error_pages, front_rules, route_entry, sticky
 from orch_agent.ingress.desired import ServerKey, address_pattern
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_agent.ingress.maps import DRAINING, HOLDING_MAP, HOSTS_MAP, ROUTES_MAP, SETTINGS_MAP, STOPPED, TRUSTED_MAP
@@ -102,6 +102,8 @@ _COUNT_TIME: Final = "\n  ".join(
     for bucket, bound_ms in enumerate(RESPONSE_BOUNDS_MS[:-1])
     for action in (f"sc-inc-gpc({bucket},2)", "allow")
 )
+#: The copy of access_checks.lua that HAProxy loads. It keeps the name that it has on existing nodes.
+ACCESS_SCRIPT_FILE: Final = "guards.lua"
 _LOOPBACK: Final = ("127.0.0.0/8", "::1")
 #: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
 _PRIVATE: Final = (
@@ -144,7 +146,7 @@ global
   stats timeout 1h
   default-path origin "$DIRECTORY"
   lua-load-per-thread "$DIRECTORY/hold.lua"
-  lua-load-per-thread "$DIRECTORY/guards.lua"
+  lua-load-per-thread "$DIRECTORY/{ACCESS_SCRIPT_FILE}"
   log ring@{LOG_RING} local0
   ssl-default-bind-options ssl-min-ver TLSv1.2
 
@@ -181,7 +183,7 @@ CLIENT_ACLS
   # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
   http-request set-log-level silent
   http-request allow if {{ stopping }}
-  {guard_rules.ROUTE_QUESTION}
+  {access_checks.ROUTE_QUESTION}
   {front_rules.READINESS}
 
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
@@ -229,13 +231,13 @@ if challenge !{{ {route_entry.field("has_own_certificate")} -m str True }}
 if {{ var(txn.thumbprint) -m found }}
   http-request return status 404 content-type text/plain string "no route for this host and path\n" \
 unless {{ var(txn.route) -m found }}
-  {guard_rules.CHECK}
+  {access_checks.CHECK}
   use_backend %[{route_entry.field("backend")}] if {{ var(txn.route) -m found }}
   default_backend successor
   # This also applies to the proxy's own responses.
   http-after-response set-header Strict-Transport-Security %[{route_entry.field("hsts")}] \
 if {{ {route_entry.has("hsts")} }} {{ var(txn.proto) -m str https }}
-  {guard_rules.ADD_LOGIN_COOKIES}
+  {access_checks.ADD_LOGIN_COOKIES}
 
 # These only hold tables. An agent would take a further backend for that of a route.
 frontend {TIMES_TABLE} from clients
@@ -288,7 +290,7 @@ if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
   http-request lua.hold if {{ var(txn.hold) -m str {DRAINING} }}
   http-request lua.hold if {{ var(txn.hold) -m found }}
-  {guard_rules.AFTER_HOLD}
+  {access_checks.AFTER_HOLD}
   # The request of a gRPC stream stays open, and newer versions take its silence for an upload that has stalled.
   # In the frontend, this rule would have no effect.
 .if version_atleast(2.9)
@@ -303,7 +305,7 @@ if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }
 if strips !passed_on
   http-request redirect prefix https://%[{route_entry.field("redirect")}] code 308 if redirects !passed_on
   {sticky.ON_REQUEST} if !passed_on
-  {guard_rules.TO_TASK}
+  {access_checks.TO_TASK}
   {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
   # Unlike HAProxy, servers also split these lists within quotes.
@@ -340,18 +342,18 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
 def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
     hold = route_entry.LUA_FIELDS + _HOLD.replace("HOLD_MS", str(hold_ms))
-    guards = guard_rules.script(hold_ms)
+    access_script = access_checks.script(hold_ms)
     main = _MAIN.replace("CROWD", str(crowd))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)
     main = main.replace("CLIENT_ACLS", "\n".join(acls))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
-    checksum = zlib.crc32("".join((hold, guards, main, *error_pages.FILES.values())).encode())
+    checksum = zlib.crc32("".join((hold, access_script, main, *error_pages.FILES.values())).encode())
     return {
         **error_pages.FILES,
         "hold.lua": hold,
-        "guards.lua": guards,
+        ACCESS_SCRIPT_FILE: access_script,
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
         f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",  # read last, so errors in others are still printed
     }

@@ -207,20 +207,22 @@ class Driver:
 
     # ---- routes and servers ------------------------------------------------------------------------
 
-    async def guard_routes(self, services: Iterable[dispatcher.ServiceEndpoints]) -> None:
-        """Applies guards to the routes that HAProxy already has. That needs no network, free backend or reload."""
+    async def apply_access_rules(self, services: Iterable[dispatcher.ServiceEndpoints]) -> None:
+        """Applies access rules to the routes that HAProxy has. That needs no network, free backend or reload."""
         for service in services:
-            for host in filter(is_valid_host, service.guards):
+            for host in filter(is_valid_host, service.protected_hosts):
                 await self.routes.reserve_host(host)
             for backend in self._by_service.get(service.service_id, {}).values():
-                if backend.route and backend.route.host in service.guards:
-                    await self._guard_route(backend, backend.route, service)
+                if backend.route and backend.route.host in service.protected_hosts:
+                    await self._apply_access_rules_to_route(backend, backend.route, service)
         if not (self.maps[ROUTES_MAP].is_saved and self.maps[HOSTS_MAP].is_saved):
             self.save()
             await self.api.info()  # fails if HAProxy has just restarted, perhaps from the previous files
 
-    async def _guard_route(self, backend: Backend, route: RouteKey, service: dispatcher.ServiceEndpoints) -> None:
-        await self.routes.set_guard(route, backend.name, service)
+    async def _apply_access_rules_to_route(
+        self, backend: Backend, route: RouteKey, service: dispatcher.ServiceEndpoints
+    ) -> None:
+        await self.routes.set_access_rules(route, backend.name, service)
         if not self.routes.can_serve(service, route.host):  # the requests wait for its successor
             await self._hold(backend)
             for key, server in backend.servers.items():
@@ -237,7 +239,7 @@ class Driver:
 
         Returns:
             False if the network refused its new tasks. It then keeps those of its tasks that HAProxy already has.
-            Also False if HAProxy must reload before it can apply a guard.
+            Also False if HAProxy must reload before it can apply access rules.
         """
         present = {backend.route for backend in self._by_service.get(service_id, {}).values()}
         for key in routes.keys() - present:

@@ -11,8 +11,9 @@ from orch_agent.ingress.runtime_api import RuntimeApi
 ROUTES_MAP: Final = "routes.map"
 #: The routed hosts. A wildcard does not apply to them, whatever their paths.
 HOSTS_MAP: Final = "hosts.map"
-#: See `orch_agent.ingress.guards.entries`. The longest key wins.
-GUARDS_MAP: Final = "guards.map"
+#: See `orch_agent.ingress.access_rules.entries`. The longest key wins.
+#: The file keeps its old name, which a running proxy knows it by.
+ACCESS_RULES_MAP: Final = "guards.map"
 #: For each sticky backend: ``BACKEND`` to ``NAME@BACKEND`` with its cookie's name, ``VALUE@BACKEND`` to a server,
 #: and ``SERVER/NAME@BACKEND`` to that server's cookie.
 STICKY_MAP: Final = "sticky.map"
@@ -24,8 +25,8 @@ HOLDING_MAP: Final = "holding.map"
 #: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
 #: Those for a stopped service are answered at once.
 EMPTY, DRAINING, STOPPED = "empty", "draining", "stopped"
-#: The files are written in this order, so a guard is saved before the route that names it.
-MAPS: Final = (GUARDS_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
+#: The files are written in this order, so access rules are saved before the route that names them.
+MAPS: Final = (ACCESS_RULES_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 
 
 class Map:

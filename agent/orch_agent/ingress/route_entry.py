@@ -19,10 +19,10 @@ class RouteEntry(NamedTuple):
     hsts: str = ""
     #: A digest of the service's owner.
     owner: str = ""
-    #: The ID of the host's guard.
-    guard: str = ""
-    #: "login" if any host of the service has one, or else "guard" if any has a guard.
-    service_guards: str = ""
+    #: The ID of the host's access rules.
+    rules_id: str = ""
+    #: The strongest protection among the service's hosts. See `orch_agent.ingress.access_rules.of_service`.
+    service_protection: str = ""
 
     @classmethod
     def parse(cls, text: str) -> RouteEntry:
@@ -54,7 +54,7 @@ def lacks(name: str) -> str:
     return f"var(txn.route) -m reg ^{'[^:]*(:|$)' * _fields_before(name)}(:|$)"
 
 
-#: Defines ``FIELD`` for a script. ``route:match(FIELD.guard)`` is that field, or nil if it is empty.
+#: Defines ``FIELD`` for a script. ``route:match(FIELD.rules_id)`` is that field, or nil if it is empty.
 LUA_FIELDS: Final = "local FIELD = {}\n" + "".join(
     f'FIELD.{name} = "^{"[^:]*:" * _fields_before(name)}([^:]+)"\n' for name in RouteEntry._fields
 )

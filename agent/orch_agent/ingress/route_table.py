@@ -1,6 +1,6 @@
-"""Keeps the maps that take a request to its backend: those of routes, hosts and guards.
+"""Keeps the maps that take a request to its backend: those of routes, hosts and access rules.
 
-They change in an order in which a guarded host is never open, through its own route or a wildcard's.
+They change in an order in which a protected host is never open, through its own route or a wildcard's.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 
-from orch_agent.ingress import guards
+from orch_agent.ingress import access_rules
 from orch_agent.ingress.desired import RouteKey
-from orch_agent.ingress.maps import GUARDS_MAP, HOSTS_MAP, ROUTES_MAP, Map
+from orch_agent.ingress.maps import ACCESS_RULES_MAP, HOSTS_MAP, ROUTES_MAP, Map
 from orch_agent.ingress.route_entry import RouteEntry
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.types_pb2 import Route
@@ -30,8 +30,8 @@ class RouteTable:
     def __init__(self, maps: Mapping[str, Map]) -> None:
         self._routes = maps[ROUTES_MAP]
         self._hosts = maps[HOSTS_MAP]
-        self._guards = maps[GUARDS_MAP]
-        self._unused_guards = guards.UnusedGuards()
+        self._access_rules = maps[ACCESS_RULES_MAP]
+        self._unused_access_rules = access_rules.UnusedAccessRules()
         self._routes_of_host: Counter[str] = Counter()
         self._reserved_hosts: set[str] = set()
 
@@ -49,11 +49,11 @@ class RouteTable:
         return found
 
     def can_serve(self, service: ServiceEndpoints, host: str) -> bool:
-        """Returns False for a guarded host if the process has a configuration that knows no guards."""
-        return host not in service.guards or self._guards.exists
+        """Returns False for a protected host if the process has a configuration that knows no access rules."""
+        return host not in service.protected_hosts or self._access_rules.exists
 
     async def set_route(self, key: RouteKey, backend: str, route: Route, service: ServiceEndpoints) -> None:
-        """Adds or changes a route, with its host's guard."""
+        """Adds or changes a route, with its host's access rules."""
         entry = RouteEntry(
             backend=backend,
             service_id=key.service_id,
@@ -67,8 +67,8 @@ class RouteTable:
         await self._set_entry(key, entry, service)
         await self._set_host(key.host)
 
-    async def set_guard(self, key: RouteKey, backend: str, service: ServiceEndpoints) -> None:
-        """Changes only the guard of a route, if it leads to this backend."""
+    async def set_access_rules(self, key: RouteKey, backend: str, service: ServiceEndpoints) -> None:
+        """Changes only the access rules of a route, if it leads to this backend."""
         entry = self._entry(key)
         if entry is not None and entry.backend == backend:
             await self._set_entry(key, entry, service)
@@ -82,13 +82,13 @@ class RouteTable:
         self._routes_of_host[key.host] -= 1
         if not self._routes_of_host[key.host]:
             del self._routes_of_host[key.host]
-        if entry.guard:
-            self._unused_guards.may_exist = True
+        if entry.rules_id:
+            self._unused_access_rules.may_exist = True
             self._reserved_hosts.add(key.host)
         await self._set_host(key.host)
 
     async def reserve_host(self, host: str) -> None:
-        """Keeps wildcards from serving a guarded host while its routes change."""
+        """Keeps wildcards from serving a protected host while its routes change."""
         self._reserved_hosts.add(host)
         await self._set_host(host)
 
@@ -97,28 +97,32 @@ class RouteTable:
         while self._reserved_hosts:
             await self._set_host(self._reserved_hosts.pop())
 
-    async def remove_unused_guards(self) -> None:
-        """Removes the guards that no route has named for a while."""
-        in_use = (RouteEntry.parse(text).guard for text in self._routes.entries.values())
-        await self._guards.remove_many(self._unused_guards.expired(self._guards.entries, in_use, time.monotonic()))
+    async def remove_unused_access_rules(self) -> None:
+        """Removes the access rules that no route has named for a while."""
+        in_use = (RouteEntry.parse(text).rules_id for text in self._routes.entries.values())
+        await self._access_rules.remove_many(
+            self._unused_access_rules.expired(self._access_rules.entries, in_use, time.monotonic())
+        )
 
     def _entry(self, key: RouteKey) -> RouteEntry | None:
         text = self._routes.entries.get(_map_key(key))
         return RouteEntry.parse(text) if text else None
 
     async def _set_entry(self, key: RouteKey, entry: RouteEntry, service: ServiceEndpoints) -> None:
-        """Adds the host's guard, and then the entry, which gets the guard's ID and the owner."""
-        guard_id = guards.guard_id(service, key.host)
-        if guard_id and guards.main_key(guard_id) not in self._guards.entries:
-            entries = guards.entries(guard_id, service.guards[key.host])
+        """Adds the host's access rules, and then the entry, which gets their ID and the owner."""
+        rules_id = access_rules.rules_id(service, key.host)
+        if rules_id and access_rules.main_key(rules_id) not in self._access_rules.entries:
+            entries = access_rules.entries(rules_id, service.protected_hosts[key.host])
             if not entries:
-                log.warning("ingress.guard_invalid", host=key.host, then="denying all requests")
-            await self._guards.add_many(entries)
+                log.warning("ingress.access_rules_invalid", host=key.host, then="denying all requests")
+            await self._access_rules.add_many(entries)
         old = self._entry(key)
-        if old is not None and old.guard not in ("", guard_id):
-            self._unused_guards.may_exist = True
+        if old is not None and old.rules_id not in ("", rules_id):
+            self._unused_access_rules.may_exist = True
         entry = entry._replace(
-            owner=guards.owner_digest(service.route_owner), guard=guard_id, service_guards=guards.of_service(service)
+            owner=access_rules.owner_digest(service.route_owner),
+            rules_id=rules_id,
+            service_protection=access_rules.of_service(service),
         )
         await self._routes.set(_map_key(key), entry.text)
 

@@ -28,7 +28,7 @@ from orch_model.ingress.listing import routes_digest
 from orch_model.ingress.syntax import route_name
 from orch_model.status.alarm import Alarm
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress, ServiceEndpoints
+from orch_proto.dispatcher_pb2 import AssignedAccessRules, AssignedIngress, ServiceEndpoints
 from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
@@ -57,7 +57,7 @@ class Ingress:
         self.observers = Observers()
         #: The routes that HAProxy has, by service, and its certificates, by host.
         self._served: dict[str, list[Route]] = {}
-        self._served_guards: dict[str, dict[str, AssignedGuard]] = {}
+        self._served_access_rules: dict[str, dict[str, AssignedAccessRules]] = {}
         self._certificates: dict[str, HostCertificate] = {}
         #: The certificates that were sent to it, including refused ones. None until the first are.
         self._sent: dict[str, HostCertificate] | None = None
@@ -102,7 +102,7 @@ class Ingress:
         return self._driver is not None and not self._driver.is_preparing
 
     def serves(self, call: RoutesServedCall) -> bool:
-        """Returns whether HAProxy has the routes, guards and certificates that a client waits for."""
+        """Returns whether HAProxy has the routes, access rules and certificates that a client waits for."""
 
         def expiry_unix_ms(host: str) -> int:
             if (found := self._certificates.get(host)) is None:
@@ -113,8 +113,8 @@ class Ingress:
             return False
         service_ids = self._served.keys() & call.service_ids
         routes = [route for key in service_ids for route in self._served[key]]
-        guards = [self._served_guards[key] for key in service_ids]
-        return call.digest == routes_digest(routes, expiry_unix_ms, guards)
+        rules_by_host = [self._served_access_rules[key] for key in service_ids]
+        return call.digest == routes_digest(routes, expiry_unix_ms, rules_by_host)
 
     async def apply(self, service_ids: Iterable[str]) -> None:
         """Applies the assignments, of which these services have changed. Waits up to `PROXY_CONFIRM_MS` for that."""
@@ -250,7 +250,7 @@ class Ingress:
                 await self._terminate()
             return not self.process.is_enabled
         services = self._assigned().services
-        await driver.guard_routes([services[key] for key in self._changed if key in services])  # before a reload
+        await driver.apply_access_rules([services[key] for key in self._changed if key in services])  # before a reload
         if driver.is_preparing and not await self._update(driver):  # the reload that follows lets clients in
             return False
         if (is_new or check_process) and not await self._is_current(driver):
@@ -274,10 +274,10 @@ class Ingress:
                 return False
         assigned = self._assigned()
         changed = {key: self._routes(key) for key in self._changed}
-        # Assignments change during a round, and routes must not get the guards of a later one.
+        # Assignments change during a round, and routes must not get the access rules of a later one.
         services = {key: assigned.services.get(key, ServiceEndpoints()) for key in changed}
         self._changed.clear()
-        await driver.guard_routes(services.values())
+        await driver.apply_access_rules(services.values())
         ingress = assigned.ingress
         if ingress is not None:
             sources = await self._network.reserve_sources(ingress.trusted_network_ids)
@@ -301,13 +301,13 @@ class Ingress:
             is_complete = await driver.set_service(service_id, routes, service)
             if is_complete and routes:
                 self._served[service_id] = list(routes.values())
-                self._served_guards[service_id] = dict(service.guards)
+                self._served_access_rules[service_id] = dict(service.protected_hosts)
             else:
                 self._served.pop(service_id, None)
-                self._served_guards.pop(service_id, None)
+                self._served_access_rules.pop(service_id, None)
         if not has_postponed:
             await driver.routes.release_hosts()
-        await driver.routes.remove_unused_guards()
+        await driver.routes.remove_unused_access_rules()
         is_ready = bool(self._served) and not self._is_closing
         await driver.maps[SETTINGS_MAP].set_all(desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
         driver.save()  # before any address is given up
@@ -391,7 +391,7 @@ class Ingress:
     async def _terminate(self) -> None:
         self._disconnect()
         self._counted_pid = ""
-        self._served, self._served_guards = {}, {}
+        self._served, self._served_access_rules = {}, {}
         self._certificates = {}
         await self.process.terminate()
         while self._changed:

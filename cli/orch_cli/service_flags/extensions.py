@@ -96,7 +96,7 @@ def _check_replacement(old: Route, new: Route) -> Iterator[str]:
     lost = [row for row in ROUTE_OPTIONS.values() if row.texts(old) and not row.texts(new)]
     words = ",".join(f"{row.name}={text}" for row in lost for text in row.texts(old))
     if closing := " and ".join(row.name for row in lost if row.closes_host):
-        advice = f"add {words} to keep its guard, or --route-rm {new.host} to replace it"
+        advice = f"add {words} to keep its access rules, or --route-rm {new.host} to replace it"
         raise ValueError(f"{new.host} would lose {closing}: {advice}")
     if lost:
         yield f"--route-add replaces all of {route_name(new)}, which had {words}: repeat what it still needs"

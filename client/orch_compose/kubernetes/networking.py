@@ -67,10 +67,11 @@ def add_ingress(out: Translation, spec: ServiceSpec, selector: Table) -> None:
         path = take(route, "path")
         port = take(route, "port")
         certificate = take(route, "certificate")
-        if guarded := out.guarded_hosts.get(host):
+        if protected := out.protected_hosts.get(host):
             route.Clear()
             out.note(
-                full_name, f"the route {host}{path} is left out: an Ingress would serve {guarded} without its guard"
+                full_name,
+                f"the route {host}{path} is left out: an Ingress would serve {protected} without its access rules",
             )
             continue
         if take(route, "redirect"):

@@ -85,9 +85,9 @@ class Translation:
         self.namespace = dns_label(self.stack_name)
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace}}
         routes = (route for service in stack.services for route in service.endpoint.routes)
-        guarded = [route.host for route in routes if route.HasField("guard")]
-        #: For each host or wildcard, a guarded host that it would serve.
-        self.guarded_hosts = {name: host for host in guarded for name in (host, wildcard_of(host))}
+        protected = [route.host for route in routes if route.HasField("access_rules")]
+        #: For each host or wildcard, a protected host that it would serve.
+        self.protected_hosts = {name: host for host in protected for name in (host, wildcard_of(host))}
         #: By kind and name.
         self.objects: dict[tuple[str, str], Table] = {("Namespace", self.namespace): namespace}
         #: What could not be expressed, and what the user has to do first.

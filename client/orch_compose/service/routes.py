@@ -61,7 +61,7 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
             option.store(route, _secret_name(view, name, project))
         else:
             option.store(route, option.syntax.read(view, name))
-    if route.guard.passwords:
+    if route.access_rules.passwords:
         _check_passwords(view, project)
     if len(view.report.problems) == errors:  # otherwise, its lists may lack items
         _check_limits(view, route)

@@ -7,13 +7,13 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from orch_model.ingress.access_rules import assigned_routes
 from orch_model.ingress.entrances import held_routes
-from orch_model.ingress.guards import assigned_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.syntax import route_name, wildcard_of
-from orch_proto.dispatcher_pb2 import AssignedGuard
+from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service
-from orch_proto.types_pb2 import Guard, Route
+from orch_proto.types_pb2 import AccessRules, Route
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,23 +43,23 @@ class ServiceRoute:
         return f"redirect to {self.route.redirect}" if self.route.redirect else f"port {self.route.port}"
 
     @property
-    def is_covered(self) -> bool:
-        """Whether it is the copy of a wildcard's route for a host that keeps its guard. It shares that certificate."""
-        return self.route.host in self.service.covered_hosts
+    def is_served_by_wildcard(self) -> bool:
+        """Whether it is the copy of a wildcard's route for a protected host. It shares the wildcard's certificate."""
+        return self.route.host in self.service.wildcard_served_hosts
 
     @property
-    def guard(self) -> Guard | None:
-        """The guard in force on the route's host. Another route or service may have declared it."""
-        held = self.service.guards.get(self.route.host)
-        return None if held is None else held.guard
+    def access_rules(self) -> AccessRules | None:
+        """The access rules in force on the route's host. Another route or service may have declared them."""
+        held = self.service.protected_hosts.get(self.route.host)
+        return None if held is None else held.access_rules
 
     @property
     def options(self) -> dict[str, list[str]]:
-        """The values of the options that are set, by key, with the guard in force and without `name` and `target`."""
+        """The options that are set, by key, with the access rules in force and without `name` and `target`."""
         route = copy.deepcopy(self.route)
-        for field in ("path", "port", "redirect", "guard"):
+        for field in ("path", "port", "redirect", "access_rules"):
             route.ClearField(field)
-        route.MergeFrom(Route(guard=self.guard))
+        route.MergeFrom(Route(access_rules=self.access_rules))
         return {name: option.texts(route) for name, option in ROUTE_OPTIONS.items() if option.texts(route)}
 
     @property
@@ -102,31 +102,35 @@ def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
         if routes := assigned_routes(service):
             named = certificate_ids(service)
             by_host = {each.host: each for each in service.certificates if each.certificate_id == named.get(each.host)}
-            by_host |= {host: by_host.get(wildcard_of(host), CertificateStatus()) for host in service.covered_hosts}
+            by_host |= {
+                host: by_host.get(wildcard_of(host), CertificateStatus()) for host in service.wildcard_served_hosts
+            }
             found += [ServiceRoute(route, service, by_host.get(route.host, CertificateStatus())) for route in routes]
     return sorted(found, key=lambda each: (each.route.host, each.route.path))
 
 
 def routes_digest(
-    routes: Iterable[Route], expiry_unix_ms: Callable[[str], int], guards: Iterable[Mapping[str, AssignedGuard]]
+    routes: Iterable[Route],
+    expiry_unix_ms: Callable[[str], int],
+    rules_by_host: Iterable[Mapping[str, AssignedAccessRules]],
 ) -> str:
     """Returns a digest of routes in any order, with which a client asks whether a node serves what it has read.
 
     Args:
         routes: those of some services.
         expiry_unix_ms: identifies a host's certificate, or returns 0 without one.
-        guards: those of each service, by host.
+        rules_by_host: the access rules of each service, by host.
     """
     lines = [
         f"{route_name(each)} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000} "
         f"{each.sticky} {each.protocol} {each.HasField('hsts_s')} {each.hsts_s}"
         for each in routes
     ]
-    for of_service in guards:
+    for of_service in rules_by_host:
         # The salt stands for the passwords. With their digests, a caller could test guesses.
         lines += (
-            f"{host} {guard.password_salt} {guard.login} {guard.login_owner} {guard.login_route_path} "
-            + " ".join([*guard.allow, *guard.public])
-            for host, guard in of_service.items()
+            f"{host} {rules.password_salt} {rules.login} {rules.login_owner} {rules.login_route_path} "
+            + " ".join([*rules.allow, *rules.public])
+            for host, rules in of_service.items()
         )
     return hashlib.sha256("\n".join(sorted(lines)).encode()).hexdigest()

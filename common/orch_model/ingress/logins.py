@@ -1,14 +1,14 @@
-"""Finds the route that a guard's login leads to, and whether the proxy asks it. guards.lua enforces these rules."""
+"""Finds the route that a host's login leads to, and whether the proxy asks it. access_checks.lua enforces this."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from orch_model.ingress.guards import assigned_routes, login_host, owner_key
+from orch_model.ingress.access_rules import assigned_routes, login_host, owner_key
 from orch_model.ingress.syntax import wildcard_of
-from orch_proto.objects_pb2 import HostGuard, Service
-from orch_proto.types_pb2 import Guard, Route
+from orch_proto.objects_pb2 import HostAccessRules, Service
+from orch_proto.types_pb2 import AccessRules, Route
 
 
 class LoginTarget(NamedTuple):
@@ -20,8 +20,8 @@ class LoginTarget(NamedTuple):
     has_wildcard: bool
 
 
-def _login_path(guard: Guard) -> str:
-    return guard.login.removeprefix(login_host(guard)).partition("?")[0].removesuffix("/")
+def _login_path(rules: AccessRules) -> str:
+    return rules.login.removeprefix(login_host(rules)).partition("?")[0].removesuffix("/")
 
 
 def _covers(prefix: str, path: str) -> bool:
@@ -46,11 +46,11 @@ class LoginTargets:
         #: By host and path.
         self._services: dict[str, dict[str, Service]] = {}
 
-    def find(self, guard: Guard) -> LoginTarget | None:
-        """Returns the route whose tasks a guard's login leads to, whoever owns it."""
-        if not guard.login:
+    def find(self, rules: AccessRules) -> LoginTarget | None:
+        """Returns the route whose tasks a host's login leads to, whoever owns it."""
+        if not rules.login:
             return None
-        host, path = login_host(guard), _login_path(guard)
+        host, path = login_host(rules), _login_path(rules)
         if not self._services_of(host):
             host = wildcard_of(host)
         services = self._services_of(host)
@@ -63,9 +63,9 @@ class LoginTargets:
             return None
         return LoginTarget(services[path], routes[host][path], has_wildcard="" in routes.get(wildcard_of(host), ()))
 
-    def owner(self, guard: Guard) -> str:
-        """Returns the `owner_key` of the service that a guard's login leads to, or an empty string."""
-        target = self.find(guard)
+    def owner(self, rules: AccessRules) -> str:
+        """Returns the `owner_key` of the service that a host's login leads to, or an empty string."""
+        target = self.find(rules)
         return owner_key(target.service) if target else ""
 
     def _services_of(self, host: str) -> dict[str, Service]:
@@ -84,29 +84,29 @@ class LoginTargets:
         return self._routes[service.id]
 
 
-def why_not_asked(host: str, guarded: Service, target: LoginTarget) -> tuple[str, str] | None:
+def why_not_asked(host: str, protected: Service, target: LoginTarget) -> tuple[str, str] | None:
     """Returns the cause and the advice if the proxy does not ask the login of a host, although its owner is right."""
-    stored = guarded.guards[host]
-    name, path = login_host(stored.guard), _login_path(stored.guard)
-    subject = f"its login {stored.guard.login}"
-    closed = target.service.guards.get(target.route.host, HostGuard())
-    is_catch_all = closed.guard.login or target.has_wildcard
+    stored = protected.protected_hosts[host]
+    name, path = login_host(stored.access_rules), _login_path(stored.access_rules)
+    subject = f"its login {stored.access_rules.login}"
+    closed = target.service.protected_hosts.get(target.route.host, HostAccessRules())
+    is_catch_all = closed.access_rules.login or target.has_wildcard
     if len(target.route.path) < len(stored.login_route_path) or (is_catch_all and not target.route.path):
         needed = stored.login_route_path or path
         advice = f"give the login service the route {name}{needed}" if needed else "add the path of the login service"
         return f"{subject} has no route of its own", f"correct the login, or {advice}"
-    if owner_key(target.service) == owner_key(guarded):
+    if owner_key(target.service) == owner_key(protected):
         return None
     if _is_localhost(name) and not _is_localhost(host):
         return f"{subject} serves only hosts in .localhost", "route the login service under another name, and use that"
-    if closed.HasField("guard") and not any(_covers(each, path) for each in closed.guard.public):
+    if closed.HasField("access_rules") and not any(_covers(each, path) for each in closed.access_rules.public):
         advice = f"add {path} to `public` of {target.route.host}" if path else "use a path that is public there"
-        return f"{subject} is behind the guard of another stack", advice
+        return f"{subject} is behind the access rules of another stack", advice
     return None
 
 
-def hides_sign_in(host: str, guard: Guard, route: Route) -> bool:
-    """Returns whether the guard of a host also covers all pages of its login service, which has this route."""
-    is_open = any(_covers(each, route.path) or _covers(route.path, each) for each in guard.public)
+def hides_sign_in(host: str, rules: AccessRules, route: Route) -> bool:
+    """Returns whether the access rules of a host also apply to all pages of its login service, which has this route."""
+    is_open = any(_covers(each, route.path) or _covers(route.path, each) for each in rules.public)
     # A route that ends at the login itself has no pages.
-    return route.host == host and route.path != _login_path(guard) and not is_open
+    return route.host == host and route.path != _login_path(rules) and not is_open

@@ -6,13 +6,13 @@ import re
 from collections.abc import Iterable, MutableSequence
 from typing import Final
 
-from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, ListOf, RouteOption, guard_words
+from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, ListOf, RouteOption, access_rule_words
 from orch_model.ingress.parsing import parse_address
 from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
 
-_GUARD_KEYS: Final = [name for name, option in ROUTE_OPTIONS.items() if option.is_of_guard]
+_ACCESS_RULE_KEYS: Final = [name for name, option in ROUTE_OPTIONS.items() if option.is_access_rule]
 
 
 def set_routes(routes: MutableSequence[Route], text: str) -> None:
@@ -45,19 +45,19 @@ def parse_routes(text: str) -> list[Route]:
     return routes
 
 
-def hosts_with_another_guard(routes: Iterable[Route], text: str) -> list[str]:
-    """Returns the hosts to which a text gives another guard than `routes` do. An invalid text gives none."""
+def hosts_with_other_access_rules(routes: Iterable[Route], text: str) -> list[str]:
+    """Returns the hosts to which a text gives other access rules than `routes` do. An invalid text gives none."""
     try:
-        written = {route.host: guard_words(route) for route in parse_routes(text) if not route.path}
+        written = {route.host: access_rule_words(route) for route in parse_routes(text) if not route.path}
     except ValueError:
         return []
-    actual = {route.host: guard_words(route) for route in routes if not route.path}
+    actual = {route.host: access_rule_words(route) for route in routes if not route.path}
     return sorted(host for host in actual.keys() & written.keys() if actual[host] != written[host])
 
 
 def _check_bare_words(text: str) -> None:
-    """Refuses a word that would start another route by mistake, and so take the guard away from its host."""
-    has_guard = any(word.partition("=")[0] in _GUARD_KEYS for word in split_words(text))
+    """Refuses a word that would start another route by mistake, and so take the access rules away from its host."""
+    has_access_rules = any(word.partition("=")[0] in _ACCESS_RULE_KEYS for word in split_words(text))
     for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text)[1:]:
         if word in ROUTE_OPTIONS:
             raise ValueError(f"{word} needs a value: write {word}={ROUTE_OPTIONS[word].syntax.metavar}")
@@ -65,10 +65,10 @@ def _check_bare_words(text: str) -> None:
             continue
         if word == "h2c":
             raise ValueError("h2c has no key: write protocol=h2c")
-        if has_guard:
+        if has_access_rules:
             advice = "repeat the key for each value (allow=A,allow=B), and put only a space between routes"
             raise ValueError(f"{word!r} has no key: {advice}")
-        if "." not in word and (hint := did_you_mean(word, _GUARD_KEYS)):
+        if "." not in word and (hint := did_you_mean(word, _ACCESS_RULE_KEYS)):
             raise ValueError(f"{word!r} is unknown: {hint}")
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from orch_model.ingress.guard_syntax import parse_login, parse_public_path, parse_range
+from orch_model.ingress.access_rule_syntax import parse_login, parse_public_path, parse_range
 from orch_model.ingress.parsing import parse_host, parse_path
 from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS, Choice, Switch, Syntax, Text, YamlMapping
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, ROUTE_PROTOCOL_UNSPECIFIED, Route
@@ -82,18 +82,18 @@ class RouteOption(NamedTuple):
     help: str
 
     @property
-    def is_of_guard(self) -> bool:
-        """Whether it is a part of the guard."""
-        return self.field.startswith("guard.")
+    def is_access_rule(self) -> bool:
+        """Whether it is one of the access rules."""
+        return self.field.startswith("access_rules.")
 
     @property
     def closes_host(self) -> bool:
         """Whether it keeps clients out. An empty value must then not count as a missing one."""
-        return self.is_of_guard and self.name != "public"
+        return self.is_access_rule and self.name != "public"
 
     def locate(self, route: Route) -> tuple[Any, str]:
         """Returns the message that has the field, and the field's name."""
-        return route.guard if self.is_of_guard else route, self.field.removeprefix("guard.")
+        return route.access_rules if self.is_access_rule else route, self.field.removeprefix("access_rules.")
 
     def store(self, route: Route, value: Any) -> None:
         """Sets the field to a value from its `Syntax`, or adds to its list. None changes nothing."""
@@ -132,14 +132,19 @@ _ROWS: Final = (
         "the host that requests are redirected to, with their path and query",
     ),
     RouteOption("certificate", "certificate", SECRET, "a secret with your own certificate chain and key"),
-    RouteOption("allow", "guard.allow", ListOf("RANGE", parse_range), "the addresses and ranges that may use the host"),
-    RouteOption("passwords", "guard.passwords", SECRET, "a secret with a NAME:PASSWORD line for each user"),
     RouteOption(
-        "login", "guard.login", Text("HOST/PATH", parse_login), "a routed service that decides about each request"
+        "allow", "access_rules.allow", ListOf("RANGE", parse_range), "the addresses and ranges that may use the host"
+    ),
+    RouteOption("passwords", "access_rules.passwords", SECRET, "a secret with a NAME:PASSWORD line for each user"),
+    RouteOption(
+        "login",
+        "access_rules.login",
+        Text("HOST/PATH", parse_login),
+        "a routed service that decides about each request",
     ),
     RouteOption(
         "public",
-        "guard.public",
+        "access_rules.public",
         ListOf("PATH", parse_public_path),
         "paths to which `allow`, `passwords` and `login` do not apply",
     ),
@@ -156,6 +161,6 @@ _ROWS: Final = (
 ROUTE_OPTIONS: Final = {row.name: row for row in _ROWS}
 
 
-def guard_words(route: Route) -> list[str]:
-    """Returns the guard of a route as ``KEY=VALUE`` words."""
-    return [f"{row.name}={text}" for row in _ROWS if row.is_of_guard for text in row.texts(route)]
+def access_rule_words(route: Route) -> list[str]:
+    """Returns the access rules of a route as ``KEY=VALUE`` words."""
+    return [f"{row.name}={text}" for row in _ROWS if row.is_access_rule for text in row.texts(route)]

@@ -23,8 +23,8 @@ def parse_passwords(data: bytes) -> list[bytes]:
         ValueError: a line is not valid, or there are none or too many.
     """
     lines = data.removeprefix(codecs.BOM_UTF8).splitlines()
-    if len(lines) > defaults.GUARD_PASSWORD_LINES:
-        raise ValueError(f"it has more than {defaults.GUARD_PASSWORD_LINES} lines: use login for so many users")
+    if len(lines) > defaults.BASIC_AUTH_LINES:
+        raise ValueError(f"it has more than {defaults.BASIC_AUTH_LINES} lines: use login for so many users")
     found: dict[bytes, None] = {}
     for number, line in enumerate(lines, 1):
         if not line.strip() or line.lstrip().startswith(b"#"):
@@ -32,16 +32,16 @@ def parse_passwords(data: bytes) -> list[bytes]:
         if problem := _line_problem(line):
             raise ValueError(f"line {number} {problem}")
         found[line] = None
-        if len(found) > defaults.GUARD_PASSWORDS:
-            raise ValueError(f"it has more than {defaults.GUARD_PASSWORDS} passwords: use login for so many users")
+        if len(found) > defaults.BASIC_AUTH_PASSWORDS:
+            raise ValueError(f"it has more than {defaults.BASIC_AUTH_PASSWORDS} passwords: use login for so many users")
     if not found:
         raise ValueError("it has no passwords: write one NAME:PASSWORD on each line")
     return list(found)
 
 
 def _line_problem(line: bytes) -> str:
-    if len(line) > defaults.GUARD_PASSWORD_BYTES:
-        return f"is longer than {defaults.GUARD_PASSWORD_BYTES} bytes: shorten it"
+    if len(line) > defaults.BASIC_AUTH_LINE_BYTES:
+        return f"is longer than {defaults.BASIC_AUTH_LINE_BYTES} bytes: shorten it"
     try:
         text = line.decode()
     except UnicodeDecodeError:

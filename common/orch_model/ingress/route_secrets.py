@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import StackSpec
-from orch_proto.types_pb2 import Guard, Route
+from orch_proto.types_pb2 import AccessRules, Route
 
 
 class RouteSecret(NamedTuple):
     """A route's reference to a secret. Its fields are ``option`` and ``option_id``."""
 
-    holder: Route | Guard
+    holder: Route | AccessRules
     option: str
 
     @property
@@ -37,8 +37,8 @@ def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:
     for route in routes:
         if route.certificate or route.certificate_id:
             yield RouteSecret(route, "certificate")
-        if route.guard.passwords or route.guard.passwords_id:
-            yield RouteSecret(route.guard, "passwords")
+        if route.access_rules.passwords or route.access_rules.passwords_id:
+            yield RouteSecret(route.access_rules, "passwords")
 
 
 def route_with_secret(stack: StackSpec, secret: str) -> str:

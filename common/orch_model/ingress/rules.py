@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import chain
 
-from orch_model.ingress.guard_syntax import guard_problems
+from orch_model.ingress.access_rule_syntax import access_rule_problems
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
 from orch_model.services.autoscale import autoscale_problem
@@ -19,7 +19,7 @@ from orch_proto.types_pb2 import Route
 
 def invalid_route_reason(route: Route) -> str:
     """Returns what is wrong with a route and what to do about it, or an empty string."""
-    return next(chain(_route_problems(route), _guard_problems(route)), "")
+    return next(chain(_route_problems(route), _access_rule_problems(route)), "")
 
 
 def _route_problems(route: Route) -> Iterator[str]:
@@ -40,14 +40,14 @@ def _route_problems(route: Route) -> Iterator[str]:
         yield f"{name} has strip_path but no path: add one, or remove strip_path"
 
 
-def _guard_problems(route: Route) -> Iterator[str]:
-    if not route.HasField("guard"):
+def _access_rule_problems(route: Route) -> Iterator[str]:
+    if not route.HasField("access_rules"):
         return
     name = route_name(route)
     if route.path:
-        advice = f"guard {route.host} and list its open paths in public, or give {route.path} a host of its own"
-        yield f"{name} cannot have a guard, because a path can be spelled in too many ways: {advice}"
-    for problem in guard_problems(route.guard):
+        advice = f"protect {route.host} and list its open paths in public, or give {route.path} a host of its own"
+        yield f"{name} cannot have access rules, because a path can be spelled in too many ways: {advice}"
+    for problem in access_rule_problems(route.access_rules):
         yield f"{name} {problem}"
 
 

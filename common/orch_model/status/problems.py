@@ -10,9 +10,9 @@ from typing import Final, get_args
 from orch_model.compatibility import stopped_managers
 from orch_model.nodes import node_problems
 from orch_model.services.releases import is_paused_by_failure, is_rollback, release_has_run
+from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
-from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
     ClusterProblem,
     Impact,
@@ -104,7 +104,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
-        *guard_problems(snapshot),
+        *access_rule_problems(snapshot),
         *request_problems(snapshot, [*services, *shortages, *nodes.values()]),
         *_deploys(snapshot, services),
         *_faults(snapshot),

@@ -180,7 +180,7 @@ def _diagnose(snapshot: Snapshot, service: Service, route: FailingRoute) -> tupl
 def _connection_advice(route: FailingRoute) -> str:
     if route.protocol == ROUTE_PROTOCOL_H2C:
         protocol, hint = "HTTP/2 without TLS", "For HTTP/1.1, remove `protocol: h2c` from the route."
-        hint += " Some gRPC servers break off all other requests, such as a crawler's; a guard keeps those away."
+        hint += " Some gRPC servers break off all other requests, such as a crawler's; access rules keep those away."
     else:
         protocol, hint = "plain HTTP", "For gRPC, add `protocol: h2c` to the route."
     return (

@@ -27,7 +27,9 @@ def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
     routes = service_routes(snapshot.services.values())
     found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
     first_keys: dict[str, str] = {}
-    by_service_and_host = {(each.service.id, each.route.host): each for each in routes if not each.is_covered}
+    by_service_and_host = {
+        (each.service.id, each.route.host): each for each in routes if not each.is_served_by_wildcard
+    }
     for route in by_service_and_host.values():
         if finding := _check_certificate(route, snapshot.now_unix_ms):
             caused_by = first_keys.get(route.route.host, "")  # services may share a host

@@ -48,8 +48,8 @@ class _Load(NamedTuple):
     #: Each is a host and a path.
     routes: set[tuple[str, str]]
     tasks: int
-    #: The hosts that have a guard, or will get one, with the most ranges that it allows.
-    guarded: dict[str, int]
+    #: The hosts that have access rules, or will get them, with the most ranges that the rules allow.
+    protected: dict[str, int]
 
 
 def admit_routes(
@@ -148,14 +148,14 @@ def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple
     """Returns for each of the `_totals` the name of the last route that adds to it, or an empty string."""
     known = {each for load in stored for each in load.routes}
     hosts = {host for host, _ in known}
-    ranges = _largest(item for load in stored for item in load.guarded.items())
+    ranges = _largest(item for load in stored for item in load.protected.items())
     new_host = new_route = more_ranges = ""
     for route in routes:
         if route.host not in hosts:
             new_host = route_name(route)
         if (route.host, route.path) not in known:
             new_route = route_name(route)
-        if len(route.guard.allow) > ranges.get(route.host, 0):
+        if len(route.access_rules.allow) > ranges.get(route.host, 0):
             more_ranges = route_name(route)
     return new_host, new_route, new_route, more_ranges
 
@@ -163,9 +163,9 @@ def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple
 def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
     """Returns the numbers of hosts, of routes, of servers and of allowed ranges in the proxy.
 
-    A wildcard's routes count again for each guarded host below it, which they serve once it loses its own.
+    A wildcard's routes count again for each protected host below it, which they serve once it loses its own.
     """
-    ranges = _largest(item for load in loads for item in load.guarded.items())
+    ranges = _largest(item for load in loads for item in load.protected.items())
     wildcards = {host: wildcard_of(host) for host in ranges if not is_wildcard(host)}
     below = Counter(wildcards.values())
 
@@ -196,11 +196,11 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
         # In a deploy, another service may restart this one, renew its pod or take over its routes.
         may_keep = request.stack or needs_new_tasks(current.spec, spec)
         routes += held_routes(current) if may_keep else routes_among(current.entrances)
-    guards = [(route.host, route.guard) for route in routes if route.HasField("guard")]
+    host_rules = [(route.host, route.access_rules) for route in routes if route.HasField("access_rules")]
     if current is not None:
-        guards += ((host, kept.guard) for host, kept in current.guards.items())
-    guarded = _largest((host, len(guard.allow)) for host, guard in guards)
-    return _Load({(route.host, route.path) for route in routes}, tasks, guarded)
+        host_rules += ((host, kept.access_rules) for host, kept in current.protected_hosts.items())
+    protected = _largest((host, len(rules.allow)) for host, rules in host_rules)
+    return _Load({(route.host, route.path) for route in routes}, tasks, protected)
 
 
 def _check_certificate(

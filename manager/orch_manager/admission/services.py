@@ -9,7 +9,7 @@ A request passes these steps in order (docs/internals/manager.md):
    result.
 5. `ports.check_host_ports` and `route_nodes.check_proxy_ports` ask the nodes about new ports.
 6. `quotas.check_quotas` checks the new totals.
-7. `guards.admit_guards` finds and checks the guards that the request declares.
+7. `access_rules.admit_access_rules` finds and checks the access rules that the request declares.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-from orch_manager.admission.guards import declare_guards
+from orch_manager.admission.access_rules import declare_access_rules
 from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
 from orch_manager.admission.permissions import TeamPermissions
@@ -147,7 +147,7 @@ def write_removal(
     if isinstance(item, Service):
         edited = transaction.edit(Service, item.id)
         edited.pending_delete = True
-        found = declare_guards(transaction, [edited], [], what)
+        found = declare_access_rules(transaction, [edited], [], what)
         transaction.update(edited)
     elif isinstance(item, Network | Secret | Config) and dependent_services(transaction, item):
         # The only services that use it are being removed, and it is deleted after them.

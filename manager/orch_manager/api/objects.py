@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from orch_manager.admission.guards import declare_guards
+from orch_manager.admission.access_rules import declare_access_rules
 from orch_manager.admission.privileges import audit_grants, describe_grants
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.standalone import is_starting
@@ -158,7 +158,7 @@ class ObjectApi:
             )
             found = data_warnings(transaction, [item])
             if isinstance(item, Service):
-                found += declare_guards(transaction, [item], [name_of(item)], what)
+                found += declare_access_rules(transaction, [item], [name_of(item)], what)
             transaction.create(item)
             self._membership.record(transaction, None, item, origin)
             if isinstance(item, Service):

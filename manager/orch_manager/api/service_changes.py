@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from orch_manager.admission.access_rules import declare_access_rules
 from orch_manager.admission.autoscale import check_count
-from orch_manager.admission.guards import declare_guards
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, respelled
@@ -15,7 +15,7 @@ from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
-from orch_manager.releases.kept_guards import keep_guards, kept_guard_warnings
+from orch_manager.releases.kept_access_rules import keep_access_rules, kept_access_rule_warnings
 from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.pods import added_sidecars, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
@@ -72,10 +72,10 @@ def write_spec(
         spec = copy_spec(respelled(spec, service))
         spec.task.pod_version = service.spec.task.pod_version  # another member may have changed during the request
         members = [Member(spec, service)]
-    about_guards: list[str] = []
+    about_access: list[str] = []
     for new, current in members:
         if rollback:
-            about_guards += _keep_guards(transaction, current or service, new)
+            about_access += _keep_access_rules(transaction, current or service, new)
             _check_references_exist(transaction, service, new, what)
         check_not_removed(transaction, new, current or service, what)
     # A sidecar that came with the pod's abandoned release has no version to return to.
@@ -98,8 +98,8 @@ def write_spec(
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         job_schedules.start_run(edited, now_ms, "the job was restarted")
-    about_guards += declare_guards(transaction, written, [] if rollback else [name_of(edited)], what)
-    found = about_guards + data_warnings(transaction, written)
+    about_access += declare_access_rules(transaction, written, [] if rollback else [name_of(edited)], what)
+    found = about_access + data_warnings(transaction, written)
     for each in written:
         if rollback and not is_job(service):
             note_requested_rollback(each, now_ms)
@@ -111,10 +111,10 @@ def write_spec(
     return edited, warnings + found if rollback else found  # an update has collected the others before
 
 
-def _keep_guards(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
+def _keep_access_rules(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
     earlier = copy_spec(restored)
-    keep_guards(transaction, service, [restored])
-    return kept_guard_warnings([earlier], [restored])
+    keep_access_rules(transaction, service, [restored])
+    return kept_access_rule_warnings([earlier], [restored])
 
 
 def _check_references_exist(transaction: Transaction, service: Service, restored: ServiceSpec, what: str) -> None:

@@ -29,12 +29,12 @@ class _Encoded(NamedTuple):
 
     version: int
     frames: list[bytes]
-    #: They follow `frames` in the same assignment set, and replace headers with their guarded forms.
-    guard_frames: list[bytes]
+    #: They follow `frames` in the same assignment set, and replace headers with their protected forms.
+    protected_frames: list[bytes]
 
     @property
     def size_bytes(self) -> int:
-        return sum(map(len, self.frames + self.guard_frames))
+        return sum(map(len, self.frames + self.protected_frames))
 
 
 class Audiences:
@@ -91,9 +91,9 @@ class Topic:
         #: The changes for the next version: new entries, and the rest.
         self._added: list[bytes] = []
         self._changes = EndpointBatch()
-        #: The entries that only nodes which apply guards get, by service ID, and those that the next version has.
-        self._guarded: dict[str, bytes] = {}
-        self._added_guarded: dict[str, bytes] = {}
+        #: The entries that only nodes which apply access rules get, by service ID, and those that the next version has.
+        self._protected: dict[str, bytes] = {}
+        self._added_protected: dict[str, bytes] = {}
         #: The log leads from `_log_start` to the current version.
         self._log: deque[_Encoded] = deque()
         self._log_start = self._log_bytes = 0
@@ -104,27 +104,27 @@ class Topic:
         #: Snapshots for the nodes that have the same rows and peers from an earlier session, by digest.
         self._renumberings: dict[str, _Encoded] = {}
 
-    def set_header(self, header: ServiceEndpoints, guarded: ServiceEndpoints | None = None) -> None:
-        """Adds a service, or changes anything but its rows. Nodes that apply guards get `guarded`, if it is given."""
+    def set_header(self, header: ServiceEndpoints, protected: ServiceEndpoints | None = None) -> None:
+        """Adds a service, or changes all but its rows. Nodes that apply access rules get `protected`, if given."""
         service_id = header.service_id
         self.service_ids.add(service_id)
         self._add(service_id, EndpointBatch(services=[header]))
-        if guarded is None:
-            self._drop_guarded(service_id)
+        if protected is None:
+            self._drop_protected(service_id)
         else:
-            entry = EndpointBatch(services=[guarded]).SerializeToString()
-            self._guarded[service_id] = self._added_guarded[service_id] = entry
+            entry = EndpointBatch(services=[protected]).SerializeToString()
+            self._protected[service_id] = self._added_protected[service_id] = entry
 
-    def _drop_guarded(self, service_id: str) -> None:
-        self._guarded.pop(service_id, None)
-        self._added_guarded.pop(service_id, None)
+    def _drop_protected(self, service_id: str) -> None:
+        self._protected.pop(service_id, None)
+        self._added_protected.pop(service_id, None)
 
     def remove_service(self, service_id: str, rows: Iterable[Row]) -> None:
         """Removes a service with its rows."""
         for row in rows:
             self._remove_row(row)
         del self._entries[service_id]
-        self._drop_guarded(service_id)
+        self._drop_protected(service_id)
         self.service_ids.remove(service_id)
         self.need_peers.discard(service_id)
         self._changes.removed_services.append(service_id)
@@ -189,8 +189,8 @@ class Topic:
         if not self._added and not changes:
             return False
         self.version += 1
-        logged = self._encode([changes, *self._added], self._added_guarded, after=self.version - 1)
-        self._added, self._added_guarded = [], {}
+        logged = self._encode([changes, *self._added], self._added_protected, after=self.version - 1)
+        self._added, self._added_protected = [], {}
         self._log.append(logged)
         self._log_bytes += logged.size_bytes
         self._snapshot_credit_bytes -= logged.size_bytes
@@ -202,12 +202,14 @@ class Topic:
             self._snapshot = None
         return True
 
-    def since(self, version: int | None, *, with_guards: bool = False, digests: Collection[str] = ()) -> list[bytes]:
+    def since(
+        self, version: int | None, *, with_access_rules: bool = False, digests: Collection[str] = ()
+    ) -> list[bytes]:
         """Returns the frames that bring a node from a version, or from nothing, to the current one.
 
         Args:
             version: the last one that the node has got in this session.
-            with_guards: whether it applies guards.
+            with_access_rules: whether it applies access rules.
             digests: those of the topics that it has from an earlier session.
         """
         steps: list[_Encoded] = []
@@ -218,13 +220,13 @@ class Topic:
         frames = []
         for step in (*steps, *reversed(newer)):
             frames += step.frames
-            if with_guards:
-                frames += step.guard_frames
+            if with_access_rules:
+                frames += step.protected_frames
         return frames
 
     def _full_snapshot(self) -> _Encoded:
         if self._snapshot is None:
-            self._snapshot = self._encode(self._entries.values(), self._guarded, after=None)
+            self._snapshot = self._encode(self._entries.values(), self._protected, after=None)
             # It is reused until the log that must follow it has a quarter of its size.
             self._snapshot_credit_bytes = self._snapshot.size_bytes // 4
         return self._snapshot
@@ -247,16 +249,16 @@ class Topic:
         entries += [self._entries[service_id] for service_id in self.service_ids]
         if len(self._renumberings) >= _RENUMBERINGS:
             del self._renumberings[next(iter(self._renumberings))]
-        self._renumberings[digest] = self._encode(entries, self._guarded, after=None)
+        self._renumberings[digest] = self._encode(entries, self._protected, after=None)
         return self._renumberings[digest]
 
     def _digest(self) -> str:
         """It is short, because every batch has it."""
         return base64.b64encode(hashlib.sha256(b"%x" % self._hash_sum).digest()[:_DIGEST_BYTES]).decode()
 
-    def _encode(self, entries: Iterable[bytes], guarded: dict[str, bytes], *, after: int | None) -> _Encoded:
-        guard_frames = self._frames(guarded.values(), after=self.version) if guarded else []
-        return _Encoded(self.version, self._frames(entries, after=after), guard_frames)
+    def _encode(self, entries: Iterable[bytes], protected: dict[str, bytes], *, after: int | None) -> _Encoded:
+        protected_frames = self._frames(protected.values(), after=self.version) if protected else []
+        return _Encoded(self.version, self._frames(entries, after=after), protected_frames)
 
     def _frames(self, entries: Iterable[bytes], *, after: int | None) -> list[bytes]:
         frames = []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from orch_manager.releases.completed_work import skip_run
 from orch_manager.releases.entrances import keep_entrances, restore_given_targets
-from orch_manager.releases.kept_guards import keep_guards
+from orch_manager.releases.kept_access_rules import keep_access_rules
 from orch_manager.releases.revisions import return_to_stable
 from orch_manager.state.containers import taken_ports
 from orch_manager.state.objects import copy_spec
@@ -89,7 +89,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     edited.spec.CopyFrom(service.previous.spec)
     edited.spec.mode.CopyFrom(service.spec.mode)
     edited.spec_version = service.previous.spec_version
-    keep_guards(reader, service, [edited.spec])
+    keep_access_rules(reader, service, [edited.spec])
     if lost := fit_restored_routes(reader, service, edited.spec):
         message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
     if lost := _drop_taken_ports(reader, service, edited.spec):

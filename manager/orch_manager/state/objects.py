@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import starts_with_team
+from orch_model.ingress.access_rules import with_wildcard_served_hosts
 from orch_model.ingress.entrances import held_routes, routes_among
-from orch_model.ingress.guards import with_covered_hosts
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
@@ -63,18 +63,18 @@ def used_ids(spec: ServiceSpec) -> set[str]:
     return referenced_ids(spec.task) | {use.id for use in route_secrets(spec.endpoint.routes) if use.id}
 
 
-def guards_as_routes(service: Service) -> list[Route]:
-    """Returns routes that would declare the guards in force on a service's hosts."""
-    routes = with_covered_hosts(service, held_routes(service))
-    hosts = sorted({route.host for route in routes if route.host in service.guards})
-    return [Route(host=host, guard=service.guards[host].guard) for host in hosts]
+def access_rules_as_routes(service: Service) -> list[Route]:
+    """Returns routes that would declare the access rules in force on a service's hosts."""
+    routes = with_wildcard_served_hosts(service, held_routes(service))
+    hosts = sorted({route.host for route in routes if route.host in service.protected_hosts})
+    return [Route(host=host, access_rules=service.protected_hosts[host].access_rules) for host in hosts]
 
 
 def kept_secret_ids(service: Service) -> set[str]:
-    """Returns the IDs of the secrets that a service needs besides its specs: for kept routes, and for guards."""
-    if not service.entrances and not service.guards:
+    """Returns the IDs of the secrets that a service needs besides its specs: for kept routes, and for access rules."""
+    if not service.entrances and not service.protected_hosts:
         return set()
-    return {use.id for use in route_secrets([*routes_among(service.entrances), *guards_as_routes(service)])}
+    return {use.id for use in route_secrets([*routes_among(service.entrances), *access_rules_as_routes(service)])}
 
 
 def missing_references(reader: StoreReader, service: ServiceSpec) -> list[str]:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from orch_manager.store.access_rules import settle_access_rules
 from orch_manager.store.changes import FRAME_BYTES
 from orch_manager.store.errors import TransactionTooLarge
-from orch_manager.store.guards import settle_guards
 from orch_manager.store.schema import AnyKind
 from orch_manager.store.transaction import Transaction
 from orch_proto.defaults import TRANSACTION_BYTES
@@ -20,7 +20,7 @@ def finish_transaction(transaction: Transaction, *, reason: str, author: str) ->
     Raises:
         TransactionTooLarge: the changes exceed the size limit.
     """
-    settle_guards(transaction)
+    settle_access_rules(transaction)
     changes = transaction.changes
     if not changes.changes:
         return b""

@@ -8,7 +8,7 @@ from orch_manager.admission.permissions import Excess, TeamPermissions, describe
 from orch_manager.admission.quotas import requested_usage
 from orch_manager.releases.revisions import forget_previous
 from orch_manager.state import task_states
-from orch_manager.state.objects import copy_spec, guards_as_routes
+from orch_manager.state.objects import access_rules_as_routes, copy_spec
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -49,10 +49,10 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
         return list(permissions.excesses(item.spec))
     found = [excess for spec in active_specs(item) for excess in permissions.excesses(spec)]
     given = [each for each in item.entrances if each.is_given]
-    if given or item.guards:
+    if given or item.protected_hosts:
         spec = copy_spec(item.spec)
         spec.endpoint.CopyFrom(
-            EndpointSpec(routes=routes_among(given) + guards_as_routes(item), ports=ports_among(given))
+            EndpointSpec(routes=routes_among(given) + access_rules_as_routes(item), ports=ports_among(given))
         )
         found += permissions.excesses(spec)
     earlier = (task for task in active_templates(reader, item) if task != item.spec.task)

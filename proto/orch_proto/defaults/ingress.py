@@ -65,14 +65,14 @@ OWN_CERTIFICATE_WARNING_MS: Final = _group.add(
     "warning before your own certificate expires", 14 * 86_400_000, "ms", "default", "at most a third of its lifetime"
 )
 SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", "they are sent to nodes together")
-GUARD_PASSWORDS: Final = _group.add("passwords of a host", 256, "count", "limit", "each is an entry in the proxy")
-GUARD_PASSWORD_LINES: Final = _group.add(
+BASIC_AUTH_PASSWORDS: Final = _group.add("passwords of a host", 256, "count", "limit", "each is an entry in the proxy")
+BASIC_AUTH_LINES: Final = _group.add(
     "lines of a secret with passwords", 1024, "count", "limit", "the leader reads all of them during a deploy"
 )
-GUARDS_BYTES: Final = _group.add(
-    "guards of a service", MIB, "bytes", "limit", "they are sent together; a password takes 34 for each host"
+ACCESS_RULES_BYTES: Final = _group.add(
+    "access rules of a service", MIB, "bytes", "limit", "they are sent together; a password takes 34 for each host"
 )
-GUARD_PASSWORD_BYTES: Final = _group.add("a name and its password", 512, "bytes", "limit", "they travel in a header")
+BASIC_AUTH_LINE_BYTES: Final = _group.add("a name and its password", 512, "bytes", "limit", "they travel in a header")
 ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
@@ -161,8 +161,8 @@ ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", 
 CERTIFICATE_SKEW_MS: Final = _group.add(
     "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"
 )
-COVERING_ROUTES: Final = _group.add(
-    "routes of a wildcard times guarded hosts below it", 512, "count", "limit", "each host may need a copy of each"
+WILDCARD_ROUTE_COPIES: Final = _group.add(
+    "routes of a wildcard times protected hosts below it", 512, "count", "limit", "each host may need a copy of each"
 )
 TEAM_HOSTS: Final = _group.add(
     "hosts that a team may route", 50, "count", "limit", "all stacks share the CA's rate limits"

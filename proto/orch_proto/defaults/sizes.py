@@ -47,7 +47,11 @@ STACK_OBJECTS: Final = _group.add(
 POD_SERVICES: Final = _group.add("services of a pod", 16, "count", "limit", "each is checked against all the others")
 SERVICE_PORTS: Final = _group.add("ports of a service or stack", 8192, "count", "limit", "the port table of a node")
 STACK_ROUTES: Final = _group.add(
-    "routes in a stack file", 4096, "count", "limit", "and so its guarded hosts; each route may need a copy of a guard"
+    "routes in a stack file",
+    4096,
+    "count",
+    "limit",
+    "and so its protected hosts; each route may need a copy of its access rules",
 )
 FILTER_SEARCHES: Final = _group.add(
     "names and labels in a filter", 100, "count", "limit", "each is compared with every object and event"

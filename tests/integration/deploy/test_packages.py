@@ -43,7 +43,7 @@ def test_the_archive_holds_the_running_code() -> None:
     """It has the installer, the lock file, the code and the web UI, and no bytecode."""
     files = contents(installer_archive())
     page = "gateway/orch_gateway/web/static/index.html"
-    script = "agent/orch_agent/ingress/guards.lua"
+    script = "agent/orch_agent/ingress/access_checks.lua"
     for name in ("deploy/install.sh", "requirements-dev.lock", "proto/orch_proto/version.py", page, script):
         assert files[name] == (ROOT / name).read_bytes()
     assert [name for name in files if name.endswith(".pyc")] == []

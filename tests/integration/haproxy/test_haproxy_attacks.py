@@ -1,4 +1,4 @@
-"""Ways around a guard that lead through a trusted proxy, an open host or a public path, on a real HAProxy."""
+"""Ways around access rules that lead through a trusted proxy, an open host or a public path, on a real HAProxy."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
 from orch_agent.ingress.maps import EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, Map
 from orch_agent.ingress.route_table import RouteTable
-from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress
-from support.agent.guard_harness import ANN, close_shop, http2, passwords
+from orch_proto.dispatcher_pb2 import AssignedAccessRules, AssignedIngress
+from support.agent.access_harness import ANN, close_shop, http2, passwords
 from support.agent.haproxy_harness import SHOP, UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 
@@ -23,7 +23,7 @@ OPEN = route("open.test")
 async def test_addresses_through_a_trusted_proxy(harness: Harness) -> None:
     """Whatever it appends to a client's header, the client gets neither an address of its choice nor the proxy's."""
     harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(harness, AssignedGuard(allow=["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"]))
+    await close_shop(harness, AssignedAccessRules(allow=["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"]))
     for appended in ('", 192.0.2.1', "unknown", "[2001:db8::1]:55", "2001:db8::1:55555", "2002:7f00:1::5"):
         for value in (appended, f"10.0.0.1, {appended}", f"10.0.0.1, {appended}, 127.0.0.1"):
             assert (await harness.ask("shop.test/", {"X-Forwarded-For": value})).status in (400, 403), value
@@ -34,8 +34,8 @@ async def test_addresses_through_a_trusted_proxy(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_an_open_host_of_the_same_service(harness: Harness) -> None:
-    """It gives no tunnel to the task, and passes no target in which a server could find the guarded host."""
-    await harness.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords()})
+    """It gives no tunnel to the task, and passes no target in which a server could find the protected host."""
+    await harness.assign("web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: passwords()})
     targets = ("https://shop.test?@open.test/", "https://shop.test\\@open.test/", "https:///shop.test/", "*@shop.test/")
     for target in (*targets, "//shop.test/", "/\\shop.test/"):
         assert (await (await harness.connect("open.test")).ask(target)).status == 400, target
@@ -54,8 +54,8 @@ async def test_an_open_host_of_the_same_service(harness: Harness) -> None:
 @with_harness()
 async def test_an_identity_through_an_open_host(harness: Harness) -> None:
     """A program that believes a login service does so on all its hosts. Other programs keep those headers."""
-    for guard, expected in ((AssignedGuard(login="auth.test"), None), (passwords(), "root")):
-        await harness.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: guard})
+    for rules, expected in ((AssignedAccessRules(login="auth.test"), None), (passwords(), "root")):
+        await harness.assign("web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: rules})
         assert (await harness.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected
 
 
@@ -71,7 +71,7 @@ async def test_an_identity_in_the_trailers(harness: Harness) -> None:
             received.set_result(await reader.readuntil(b"\r\n\r\n"))
 
     harness.programs["web"] = record
-    await close_shop(harness, AssignedGuard(login="auth.test", public=["/hooks"]))
+    await close_shop(harness, AssignedAccessRules(login="auth.test", public=["/hooks"]))
     api = await harness.haproxy.connect()
     assert api is not None
     with closing(api):
@@ -97,7 +97,7 @@ async def _ignore_bodies(reader: asyncio.StreamReader, writer: asyncio.StreamWri
 async def test_a_request_in_the_body_of_a_public_one(harness: Harness) -> None:
     """The stranger's next request does not fetch its page."""
     harness.programs["web"] = _ignore_bodies
-    await harness.assign("web", SHOP, OPEN, tasks=["web"], guards={SHOP.host: passwords(public=["/hooks"])})
+    await harness.assign("web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: passwords(public=["/hooks"])})
     for host in (SHOP.host, OPEN.host):
         client = await harness.connect(host)
         await client.ask("/hooks", body=b"GET /admin HTTP/1.1\r\nRest: ")
@@ -117,11 +117,11 @@ async def test_a_cache_in_front(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_an_interrupted_first_deploy(harness: Harness) -> None:
-    """Neither a proxy that starts from its files nor the next agent leaves the guarded host to the wildcard."""
+    """Neither a proxy that starts from its files nor the next agent leaves the protected host to the wildcard."""
     routes = route("*.shop.test"), route("admin.shop.test")
     await harness.assign("web", routes[0], tasks=["web"])
     async with harness.network_lock:
-        deploy = asyncio.create_task(harness.assign("web", *routes, guards={"admin.shop.test": passwords()}))
+        deploy = asyncio.create_task(harness.assign("web", *routes, protected_hosts={"admin.shop.test": passwords()}))
         await until(lambda: "admin" in (harness.directory / HOSTS_MAP).read_text())
         api = await harness.haproxy.connect()
         assert api is not None
@@ -161,5 +161,5 @@ async def test_an_unreachable_successor_lets_no_forged_header_through(harness: H
 async def test_the_successor_finds_the_client_of_a_trusted_proxy(harness: Harness) -> None:
     """It reads the headers that the old process has written."""
     harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(harness, AssignedGuard(allow=["10.0.0.1/32"]))
+    await close_shop(harness, AssignedAccessRules(allow=["10.0.0.1/32"]))
     assert (await _hold_and_reload(harness))["x-forwarded-for"] == "10.0.0.1"

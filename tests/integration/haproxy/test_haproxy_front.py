@@ -14,7 +14,7 @@ import pytest
 from orch_agent.ingress.front_rules import READY_PATH
 from orch_manager.route_certificates.acme_client import _wait_for_nodes
 from orch_manager.route_certificates.orders import Order
-from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress
+from orch_proto.dispatcher_pb2 import AssignedAccessRules, AssignedIngress
 from support.agent.haproxy_harness import SHOP, Connection, Harness, read_head, route, with_harness
 from support.any_certificate import ANY_CERTIFICATE
 from support.polling import until
@@ -55,8 +55,8 @@ async def connect(
 @pytest.mark.slow
 @with_harness()
 async def test_readiness(harness: Harness) -> None:
-    """Any request gets the answer, before guards. It fails while a closing node still serves."""
-    await harness.assign("web", SHOP, tasks=["web"], guards={"shop.test": AssignedGuard(allow=["::1"])})
+    """Any request gets the answer, before access rules. It fails while a closing node still serves."""
+    await harness.assign("web", SHOP, tasks=["web"], protected_hosts={"shop.test": AssignedAccessRules(allow=["::1"])})
     assert await harness.ingress.announce_closing() == 0, "nobody checks"
     await harness.restart_agent()
     assert (await harness.ask(f"shop.test{READY_PATH}")).status == 200
@@ -190,7 +190,9 @@ async def test_hsts_and_the_page_of_a_service_that_is_down(harness: Harness) -> 
     await harness.assign("busy", route("busy.test", hsts_s=60), route("own.test"), tasks=["busy"])
     await harness.assign("web", route("shop.test", hsts_s=0), route("none.test"), tasks=["web"])
     await harness.assign("down", route("down.test", hsts_s=60), route("www.test", redirect="shop.test", hsts_s=60))
-    await harness.assign("shut", route("shut.test", hsts_s=60), guards={"shut.test": AssignedGuard(password_salt="a")})
+    await harness.assign(
+        "shut", route("shut.test", hsts_s=60), protected_hosts={"shut.test": AssignedAccessRules(password_salt="a")}
+    )
     for host, status, header in (
         ("shop", 200, "max-age=0"),
         ("none", 200, None),
@@ -213,12 +215,14 @@ async def test_hsts_and_the_page_of_a_service_that_is_down(harness: Harness) -> 
 @pytest.mark.slow
 @with_harness(hold_ms=600_000)
 async def test_a_stopped_service_answers_at_once(harness: Harness) -> None:
-    """That includes held requests, but not those that a guard denies. After a start, requests wait again."""
+    """That includes held requests, but not those that access rules deny. After a start, requests wait again."""
     routes = (SHOP, route("shut.test"))
     await harness.assign("web", *routes)
     held = asyncio.create_task(harness.ask("shop.test/"))
     await until(lambda: harness.woken)
-    await harness.assign("web", *routes, is_stopped=True, guards={"shut.test": AssignedGuard(allow=["::1"])})
+    await harness.assign(
+        "web", *routes, is_stopped=True, protected_hosts={"shut.test": AssignedAccessRules(allow=["::1"])}
+    )
     first = await held
     await harness.restart_agent()
     harness.woken.clear()

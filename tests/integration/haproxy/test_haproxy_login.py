@@ -10,12 +10,12 @@ from functools import partial
 
 import pytest
 
-from orch_proto.dispatcher_pb2 import AssignedGuard
-from support.agent.guard_harness import ANN, close_shop, http2, passwords
+from orch_proto.dispatcher_pb2 import AssignedAccessRules
+from support.agent.access_harness import ANN, close_shop, http2, passwords
 from support.agent.haproxy_harness import UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 
-GUARD = AssignedGuard(login="auth.internal/verify", login_owner="sso", public=["/hooks"])
+ACCESS_RULES = AssignedAccessRules(login="auth.internal/verify", login_owner="sso", public=["/hooks"])
 SESSION = {"Cookie": "session=ann"}
 ADMITTED = "202 OK\r\nRemote-User: ann\r\nX-Auth-Request-Groups: a\r\nX-Auth-Request-Groups: b\r\nOther: x"
 REDIRECT = "302 Found\r\nLocation: https://auth.test/\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2"
@@ -48,7 +48,7 @@ class Login:
 async def _start(harness: Harness) -> Login:
     login = Login(harness)
     await login.assign()
-    await close_shop(harness, GUARD)
+    await close_shop(harness, ACCESS_RULES)
     return login
 
 
@@ -137,13 +137,13 @@ async def test_failures_deny(harness: Harness) -> None:
 
 @pytest.mark.slow
 @with_harness()
-async def test_a_service_behind_a_guard(harness: Harness) -> None:
-    """It may be on the guarded host itself. Neither a client nor another owner gets past a guard that way."""
+async def test_a_service_behind_access_rules(harness: Harness) -> None:
+    """It may be on the protected host itself. Neither a client nor another owner gets past access rules that way."""
     login = Login(harness)
-    guard = passwords("ann:example", login="shop.test/sso/verify", login_owner="shop")
+    rules = passwords("ann:example", login="shop.test/sso/verify", login_owner="shop")
     path = route("shop.test/sso", strip_path=True)
-    await harness.assign("auth", path, tasks=["login"], guards={"shop.test": guard}, route_owner="shop")
-    await close_shop(harness, guard)
+    await harness.assign("auth", path, tasks=["login"], protected_hosts={"shop.test": rules}, route_owner="shop")
+    await close_shop(harness, rules)
     assert (await harness.ask("shop.test/", ANN | SESSION)).seen["headers"]["remote-user"] == "ann"
     (question,) = login.questions
     assert (question["target"], question.get("authorization")) == ("/verify", None)
@@ -152,19 +152,19 @@ async def test_a_service_behind_a_guard(harness: Harness) -> None:
     client.writer.write(b"PROXY UNKNOWN\r\n")
     assert (await client.ask("/sso/verify")).status == 400
 
-    foreign = {"other.test": AssignedGuard(login=guard.login, login_owner="shop")}
-    await harness.assign("other", route("other.test"), tasks=["other"], guards=foreign, route_owner="other")
+    foreign = {"other.test": AssignedAccessRules(login=rules.login, login_owner="shop")}
+    await harness.assign("other", route("other.test"), tasks=["other"], protected_hosts=foreign, route_owner="other")
     assert (await harness.ask("other.test/", SESSION)).status == 503
     assert len(login.questions) == 1
-    guard.public.append("/sso/verify")
-    await harness.assign("auth", path, tasks=["login"], guards={"shop.test": guard}, route_owner="shop")
+    rules.public.append("/sso/verify")
+    await harness.assign("auth", path, tasks=["login"], protected_hosts={"shop.test": rules}, route_owner="shop")
     assert (await harness.ask("other.test/", SESSION)).status == 200
 
 
 @pytest.mark.slow
 @with_harness(backends=2)
 async def test_changes_during_a_question(harness: Harness) -> None:
-    """A question wakes an idle service and survives a reload. A guard that came meanwhile applies."""
+    """A question wakes an idle service and survives a reload. Access rules that came meanwhile apply."""
     login = await _start(harness)
     await login.assign(tasks=())
     waiting = [asyncio.create_task(harness.ask("shop.test/", each)) for each in ({}, SESSION)]
@@ -205,21 +205,28 @@ async def test_clients_that_leave(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_no_other_route_answers_for_a_missing_login(harness: Harness) -> None:
-    """The guarded program, a wildcard or a shorter path would admit everybody, because it answers any path with 200."""
+    """The protected program, a wildcard or a shorter path would admit everybody: it answers any path with 200."""
     await harness.assign("site", route("*.x.test"), route("site.test"), tasks=["site"], route_owner="shop")
     for host, path in (("shop.test", ""), ("auth.x.test", ""), ("site.test", "/sso")):
-        guard = AssignedGuard(login=f"{host}/sso/verify", login_owner="shop", login_route_path=path)
-        await close_shop(harness, guard)
+        rules = AssignedAccessRules(login=f"{host}/sso/verify", login_owner="shop", login_route_path=path)
+        await close_shop(harness, rules)
         assert (await harness.ask("shop.test/")).status == 503, host
         await harness.assign(
-            "auth", route(f"{host}/sso"), tasks=["auth"], guards={"shop.test": guard}, route_owner="shop"
+            "auth", route(f"{host}/sso"), tasks=["auth"], protected_hosts={"shop.test": rules}, route_owner="shop"
         )
         assert (await harness.ask("shop.test/")).status == 200, host
         await harness.assign("auth")
     # A program can decide about its own clients.
-    guards = {"shop.test": AssignedGuard(login="shop.test/sso", login_owner="shop", login_route_path="/sso")}
+    rules_by_host = {
+        "shop.test": AssignedAccessRules(login="shop.test/sso", login_owner="shop", login_route_path="/sso")
+    }
     await harness.assign(
-        "web", route("shop.test"), route("shop.test/sso"), tasks=["web"], guards=guards, route_owner="shop"
+        "web",
+        route("shop.test"),
+        route("shop.test/sso"),
+        tasks=["web"],
+        protected_hosts=rules_by_host,
+        route_owner="shop",
     )
     assert (await harness.ask("shop.test/")).status == 200
 
@@ -238,7 +245,7 @@ async def test_a_sticky_login_service_whose_page_has_no_length(harness: Harness)
     for task in ("one", "two"):
         harness.programs[task] = partial(_refuse_in_chunks, task)
     await harness.assign("auth", route("auth.internal", sticky=True), tasks=["one", "two"], route_owner="sso")
-    await close_shop(harness, GUARD)
+    await close_shop(harness, ACCESS_RULES)
     first = await harness.ask("shop.test/")
     assert first.body in (b"sign in\r\n0 one", b"sign in\r\n0 two")
     cookie = {"Cookie": first.headers["set-cookie"].partition(";")[0]}

@@ -19,7 +19,7 @@ from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
-from support.agent.guard_harness import http2
+from support.agent.access_harness import http2
 from support.agent.haproxy_harness import SHOP, UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 

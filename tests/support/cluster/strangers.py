@@ -1,4 +1,4 @@
-"""Clients that a guard must keep out. They accept any certificate, and try again after any error."""
+"""Clients that access rules must keep out. They accept any certificate, and try again after any error."""
 
 from __future__ import annotations
 

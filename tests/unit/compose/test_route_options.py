@@ -8,7 +8,7 @@ from orch_compose.export import export_stack
 from orch_compose.isolated import load_isolated
 from orch_compose.syntax.report import ComposeError
 from orch_manager.api.stacks.changes import field_changes, route_changes
-from orch_model.ingress.guard_syntax import parse_login, parse_range
+from orch_model.ingress.access_rule_syntax import parse_login, parse_range
 from orch_model.ingress.listing import service_routes
 from orch_model.ingress.logins import LoginTargets
 from orch_model.ingress.one_line import parse_routes
@@ -16,7 +16,7 @@ from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason
 from orch_proto.objects_pb2 import Service
-from orch_proto.types_pb2 import EndpointSpec, Guard, Route
+from orch_proto.types_pb2 import AccessRules, EndpointSpec, Route
 from support.compose.loading import load, service, service_problems
 
 OPTIONS = "port: 80, allow: [10.0.0.0/8, fd00::/8], passwords: users, login: b.test/v?a=b, public: [/x, /y], "
@@ -31,9 +31,12 @@ FILES = {"users": "ann:sesame"}
 
 def test_every_field_of_a_route_has_a_row() -> None:
     """The managers fill in the IDs."""
-    fields = {*Route.DESCRIPTOR.fields_by_name, *(f"guard.{name}" for name in Guard.DESCRIPTOR.fields_by_name)}
+    fields = {
+        *Route.DESCRIPTOR.fields_by_name,
+        *(f"access_rules.{name}" for name in AccessRules.DESCRIPTOR.fields_by_name),
+    }
     rows = {option.field for option in ROUTE_OPTIONS.values()}
-    assert fields - rows == {"host", "guard", "certificate_id", "guard.passwords_id"}
+    assert fields - rows == {"host", "access_rules", "certificate_id", "access_rules.passwords_id"}
 
 
 def test_file_line_plan_and_export_agree() -> None:
@@ -62,11 +65,11 @@ def test_values_get_the_normal_form_that_managers_demand() -> None:
     ranges = {"10.0.0.1": "10.0.0.1/32", "FD00:0::1": "fd00::1/128", "::ffff:10.0.0.0/104": "10.0.0.0/8"}
     for text, normal in ranges.items():
         assert parse_range(text) == normal
-        assert f"write {normal}" in invalid_route_reason(Route(host="a.test", guard=Guard(allow=[text])))
+        assert f"write {normal}" in invalid_route_reason(Route(host="a.test", access_rules=AccessRules(allow=[text])))
     assert parse_login("https://B.test/v/") == "b.test/v/"
     assert parse_login("b.test?a=b") == "b.test/?a=b"
-    for guard in (Guard(), Guard(login="b.test/v\n"), Guard(passwords="users", public=[""])):
-        assert invalid_route_reason(Route(host="a.test", guard=guard))
+    for rules in (AccessRules(), AccessRules(login="b.test/v\n"), AccessRules(passwords="users", public=[""])):
+        assert invalid_route_reason(Route(host="a.test", access_rules=rules))
 
 
 @pytest.mark.parametrize(
@@ -91,9 +94,9 @@ def test_values_get_the_normal_form_that_managers_demand() -> None:
         ("passwords: ./users.txt", "{file: PATH}"),
         ("login: b.test, public: true", "lists the paths"),
         ("redirect: *.b.test", "put quotes around"),
-        ("public: /x", "no guard"),
+        ("public: /x", "no access rules"),
         ("login: b.test, public: /", "the whole host"),
-        ("login: b.test, path: /x", "cannot have a guard"),
+        ("login: b.test, path: /x", "cannot have access rules"),
         ("redirect: b.test, sticky: true", "do not apply"),
         ("protocol: grpc", "http, h2c"),
         ("hsts: 300", "such as 30d"),
@@ -122,7 +125,7 @@ def test_a_bad_value_is_refused_with_its_line(text: str, message: str) -> None:
         ("a.test,public=x,y,passwords=users", "repeat the key"),
         ("a.test,b.test,passwords=users", "space between routes"),
         ("a.test,login=b.test,login=c.test", "twice"),
-        ("a.test/x,passwords=users", "cannot have a guard"),
+        ("a.test/x,passwords=users", "cannot have access rules"),
         pytest.param("a.test,passwords=" + "a" * 300, "passwords has 300", id="long"),
     ],
 )
@@ -146,19 +149,19 @@ def test_a_host_may_have_the_name_of_an_option() -> None:
 
 
 @pytest.mark.parametrize("label", ["orch.routes: 'a.test,allow=::1'", "orch.allow: x", "orch.routes.login: x"])
-def test_a_guard_in_a_label_that_does_not_count_gives_a_warning(label: str) -> None:
+def test_access_rules_in_a_label_that_does_not_count_give_a_warning(label: str) -> None:
     """The key in ``x-orch`` wins, and options have no labels of their own."""
     text = "services: {web: {image: web, x-orch: {routes: a.test}, deploy: {labels: {" + label + "}}}}"
     (warning,) = load(text).warnings
     assert "label orch.routes" in str(warning)
 
 
-def test_a_later_file_that_drops_a_guard_gives_a_warning() -> None:
-    """Routes are replaced as a whole. At the first deploy, the managers have no guard that they could miss."""
+def test_a_later_file_that_drops_access_rules_gives_a_warning() -> None:
+    """Routes are replaced as a whole. At the first deploy, the managers have no access rules that they could miss."""
     text = "services: {web: {image: web, x-orch: {routes: %s}}}"
     closed = text % "[{host: a.test, allow: '::1'}]"
     (warning,) = load(closed, text % "[{host: a.test, port: 81}]").warnings
-    assert str(warning).startswith("b.yml:1: services.web.x-orch.routes: these routes have no guard")
+    assert str(warning).startswith("b.yml:1: services.web.x-orch.routes: these routes have no access rules")
     for later in (closed, text % "!override [a.test]", text % "[]", "services: {web: {image: other}}"):
         assert not load(closed, later).warnings
 
@@ -171,19 +174,19 @@ def test_a_later_file_that_drops_a_guard_gives_a_warning() -> None:
         "deploy: {labels: [%s orch.routes=b.test]}",
     ],
 )
-def test_a_guard_that_extends_or_a_label_drops_gives_a_warning(form: str) -> None:
+def test_access_rules_that_extends_or_a_label_drops_give_a_warning(form: str) -> None:
     """A label replaces only a label."""
-    for guard in (
+    for rules in (
         "deploy: {labels: ['orch.routes=a.test,allow=::1']}",
         "x-orch: {routes: [{host: a.test, login: c.test}]}",
     ):
-        base = "services: {web: {image: web, " + guard + "}}"
-        is_replaced = "x-orch" in form or "labels" in guard
+        base = "services: {web: {image: web, " + rules + "}}"
+        is_replaced = "x-orch" in form or "labels" in rules
         for tag in ("", "!override"):
             later = "services: {web: {%s " + form % tag + "}}"
             extended = load(later % "extends: {file: base, service: web},", files={"base": base})
             for stack in (load(base, later % ""), extended):
-                expected = ["these routes have no guard"] if is_replaced and not tag else []
+                expected = ["these routes have no access rules"] if is_replaced and not tag else []
                 assert [warning.what for warning in stack.warnings] == expected
 
 
@@ -224,10 +227,10 @@ def test_a_bad_password_is_named_by_its_line_only(line: str) -> None:
     assert "sesame" not in str(caught.value)
 
 
-def test_a_listing_has_the_guard_in_force() -> None:
+def test_a_listing_has_the_access_rules_in_force() -> None:
     """Another service has declared it."""
     stored = Service(spec=service("x-orch: {routes: [{host: a.test/x, port: 80, protocol: h2c}]}"))
-    stored.guards["a.test"].guard.passwords = "users"
+    stored.protected_hosts["a.test"].access_rules.passwords = "users"
     (listed,) = service_routes([stored])
     assert listed.options == {"passwords": ["users"], "protocol": ["h2c"]}
     assert listed.summary == "port 80 (passwords, h2c)"
@@ -236,7 +239,8 @@ def test_a_listing_has_the_guard_in_force() -> None:
 def test_a_plan_shows_new_passwords() -> None:
     """The file reads the same."""
     old, new = (
-        EndpointSpec(routes=[Route(host="a.test", guard=Guard(passwords="users", passwords_id=each))]) for each in "ab"
+        EndpointSpec(routes=[Route(host="a.test", access_rules=AccessRules(passwords="users", passwords_id=each))])
+        for each in "ab"
     )
     (change,) = field_changes(old, new)
     assert (change.path, change.new_value) == ("x-orch.routes[a.test].passwords", "new content")
@@ -245,7 +249,7 @@ def test_a_plan_shows_new_passwords() -> None:
 def test_the_query_of_a_login_is_not_a_part_of_its_path() -> None:
     """The route may have exactly that path."""
     stored = Service(spec=service("x-orch: {routes: a.test/verify}"))
-    assert LoginTargets(lambda _host: [stored]).find(Guard(login="a.test/verify?group=a"))
+    assert LoginTargets(lambda _host: [stored]).find(AccessRules(login="a.test/verify?group=a"))
 
 
 @pytest.mark.parametrize("line", [b"ann:one\n", b"#\n"])

@@ -91,7 +91,7 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
     changes = []
     replacing = _replacing_parts(old, new)
     for difference in _differences("", "", old, new, names):
-        # A route has many options, and its guard must not fall off the end.
+        # A route has many options, and its access rules must not fall off the end.
         longest = _LONGEST_ROUTE if difference.key.startswith("x-orch.routes") else _LONGEST_VALUE
         before, after = _shortened(difference.before, difference.after, longest)
         restarts = f"{difference.path}.".startswith(replacing)

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Final
 
-from orch_manager.admission.guards import admit_guards
+from orch_manager.admission.access_rules import admit_access_rules
 from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
@@ -34,7 +34,7 @@ from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.entrances import move_entrances
-from orch_manager.releases.kept_guards import kept_guard_warnings
+from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
@@ -135,7 +135,7 @@ class DeploymentPlanner:
         self._parts.deploy()
         if self._restored is not None:
             self._result.warnings += older_secret_warnings(self._reader, self._result.stack_id, self._restored)
-            self._warn_of_kept_guards(self._restored)
+            self._warn_of_kept_access_rules(self._restored)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
         self._result.warnings += admit_services(
             self._reader, writes, self._what, self._context(), self._parts.new_networks
@@ -155,7 +155,7 @@ class DeploymentPlanner:
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
         self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
-        self._admit_guards()
+        self._admit_access_rules()
         for item in (*self._result.creates, *self._result.updates):
             if isinstance(item, Service) and is_job(item):
                 item.deploy_request_id = self._request.request_id
@@ -179,16 +179,18 @@ class DeploymentPlanner:
         written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
         self._same_spec_updates += [service for service in self._informed if service.id not in written]
 
-    def _admit_guards(self) -> None:
+    def _admit_access_rules(self) -> None:
         declarers = [] if self._restored else [spec.annotations.name for spec in self._spec.services]
         written = (*self._result.updates, *self._result.creates)
-        self._result.guards, warnings = admit_guards(self._reader, written, declarers, self._what, is_deploy=True)
+        self._result.access_rules, warnings = admit_access_rules(
+            self._reader, written, declarers, self._what, is_deploy=True
+        )
         self._result.warnings += warnings
 
-    def _warn_of_kept_guards(self, restored: StackRelease) -> None:
+    def _warn_of_kept_access_rules(self, restored: StackRelease) -> None:
         for release in (self._stack or Stack()).history:
             if release.number == restored.number:
-                self._result.warnings += kept_guard_warnings(release.spec.services, restored.spec.services)
+                self._result.warnings += kept_access_rule_warnings(release.spec.services, restored.spec.services)
 
     def _check_atomic_can_run(self) -> None:
         """Refuses an atomic deploy that could only time out."""

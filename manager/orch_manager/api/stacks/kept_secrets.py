@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager.api.stacks.snapshots import amend, list_externals
-from orch_manager.releases.kept_guards import keep_guards
+from orch_manager.releases.kept_access_rules import keep_access_rules
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Secret, Service, Stack, StackRelease
-from orch_proto.types_pb2 import Guard, SecretReference, SecretVariable
+from orch_proto.types_pb2 import AccessRules, SecretReference, SecretVariable
 
 _Use = SecretReference | SecretVariable
 
 
 def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, keep_secrets: bool) -> StackRelease:
-    """Returns a copy of a release with the present certificates and guards, and with `keep_secrets`, all secrets."""
+    """Copies a release with the present certificates and access rules, and with `keep_secrets`, all secrets."""
     release = StackRelease()
     release.CopyFrom(stored)
     kept = set(release.secret_ids) if keep_secrets else set()
@@ -32,9 +32,9 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
         for named in route_secrets(route for spec in specs for route in spec.endpoint.routes):
             named.refer_to(named.name, _named(reader, named.name).id)
     stack = reader.get(Stack, stack_id) or Stack()
-    for route in keep_guards(reader, stack, specs):
-        _declare_secret(stack, release, route.guard)
-        kept.add(route.guard.passwords)
+    for route in keep_access_rules(reader, stack, specs):
+        _declare_secret(stack, release, route.access_rules)
+        kept.add(route.access_rules.passwords)
     for route in (route for spec in specs for route in spec.endpoint.routes):
         if route.certificate_id and (present := certified.get(route.host)):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
@@ -55,15 +55,15 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
     return release
 
 
-def _declare_secret(stack: Stack, release: StackRelease, guard: Guard) -> None:
-    """Adds a guard's secret to a release as the stack declared it. The stored one may have been pruned since."""
-    name = guard.passwords
+def _declare_secret(stack: Stack, release: StackRelease, rules: AccessRules) -> None:
+    """Adds the rules' secret to a release as the stack declared it. The stored one may have been pruned since."""
+    name = rules.passwords
     for source in (stack.current, *stack.history):
-        if source.secret_ids.get(name) == guard.passwords_id:
+        if source.secret_ids.get(name) == rules.passwords_id:
             if name not in release.secret_ids:
                 release.spec.secrets.extend(each for each in source.spec.secrets if each.annotations.name == name)
                 release.spec.secrets.sort(key=lambda each: each.annotations.name)
-            release.secret_ids[name] = guard.passwords_id
+            release.secret_ids[name] = rules.passwords_id
             return
 
 

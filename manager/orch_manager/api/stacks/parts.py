@@ -20,7 +20,7 @@ from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import current_copies, lost_copies
 from orch_manager.state.volume_options import with_passwords
-from orch_manager.store.guards import Guards
+from orch_manager.store.access_rules import AccessRulesByHost
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
@@ -55,8 +55,8 @@ class Deployment:
     grants: list[Grant] = field(default_factory=list)
     #: The last release that ran before this deploy, or 0.
     last_good_release: int = 0
-    #: For `Transaction.declared_guards`.
-    guards: Guards = field(default_factory=dict)
+    #: For `Transaction.declared_access_rules`.
+    access_rules: AccessRulesByHost = field(default_factory=dict)
 
     @property
     def changed(self) -> bool:

@@ -110,7 +110,7 @@ class StackApi:
                 name = request.spec.name
                 call.action = AuditAction(f"check the privileges of stack {name}", f"stack {name}")
                 return Deployment("", 0, grants=deployment.grants)
-            transaction.declared_guards.update(deployment.guards)
+            transaction.declared_access_rules.update(deployment.access_rules)
             for item in deployment.updates:
                 transaction.update(item)
             for item in deployment.creates:

@@ -15,7 +15,7 @@ from orch_manager.state.route_results import HostAndPath, Results, ResultTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.guards import assigned_routes
+from orch_model.ingress.access_rules import assigned_routes
 from orch_model.services.modes import desired_tasks
 from orch_model.services.pods import sidecar_target
 from orch_model.status.request_causes import likely_dependencies

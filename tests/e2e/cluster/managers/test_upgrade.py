@@ -45,7 +45,7 @@ pytestmark = [
 ]
 
 MANAGERS, WORKER = {1, 2, 3}, 4
-HOST, GUARDED_HOST = "app.internal", "guarded.internal"
+HOST, PROTECTED_HOST = "app.internal", "protected.internal"
 #: Half the default, so that the upgrade outlasts a lease that nobody renews.
 LEASE_MS = 30_000
 STACK = """
@@ -60,7 +60,7 @@ services:
     stop_signal: KILL
     x-orch:
       stop_delay: 0s
-      routes: [{host: app.internal, port: 80}, {host: guarded.internal, port: 80, allow: [192.0.2.0/24]}]
+      routes: [{host: app.internal, port: 80}, {host: protected.internal, port: 80, allow: [192.0.2.0/24]}]
     deploy: {mode: global, restart_policy: {delay: 0s}}
   proxied:
     image: test:1
@@ -126,7 +126,7 @@ def uninterrupted_traffic(playground: Playground, ledger_node: int) -> Iterator[
             with Site(HOST, str(node.address), root).connect() as connection, connection.makefile("rb") as answer:
                 connection.sendall(f"GET / HTTP/1.0\r\nHost: {HOST}\r\n\r\n".encode())
                 assert answer.read().endswith(b"hello\n")
-            assert status_of(Site(GUARDED_HOST, str(node.address), root)) == 403
+            assert status_of(Site(PROTECTED_HOST, str(node.address), root)) == 403
         assert ledger.add_row(playground, ledger_node, "row")
         return True
 

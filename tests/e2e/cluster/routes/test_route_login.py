@@ -1,4 +1,4 @@
-"""A browser signs in to a guarded host through the real oauth2-proxy."""
+"""A browser signs in to a protected host through the real oauth2-proxy."""
 
 from __future__ import annotations
 

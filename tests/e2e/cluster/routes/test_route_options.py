@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from support.agent.guard_harness import basic
+from support.agent.access_harness import basic
 from support.cluster.playground_driver import Playground, wait_for
 from support.cluster.route_lab import Lab
 from support.cluster.web_clients import Site

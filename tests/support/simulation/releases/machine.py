@@ -34,7 +34,7 @@ def shapes(draw: st.DrawFn) -> Shape:
         health_check=not draw(one_in(3)),
         long_monitor=not draw(one_in(3)),
         route=route,
-        guard=route and replicas != 3,
+        protected=route and replicas != 3,
         port=not idle and draw(one_in(2)),
         canary=is_replicated and not volume and draw(one_in(3)),
         autoscale=route and is_replicated and draw(one_in(5)),

@@ -191,11 +191,11 @@ def keeps_serving(story: Story) -> Iterator[str]:
             yield f"the scheduled job ran {runs} times"
 
 
-def stays_guarded(story: Story) -> Iterator[str]:
-    """The guard of the last deploy holds, whatever has become of its release. Only a rollback may add another."""
+def stays_protected(story: Story) -> Iterator[str]:
+    """The access rules of the last deploy hold, whatever became of its release. Only a rollback may add others."""
     declared = story.world.declared.allowed
     has_just_opened = story.last.did(ops.Deploy) and story.last.result.status == "done" and story.last.file.is_good
-    if story.shape.guard and (declared or has_just_opened) and story.now.allowed - {declared}:
+    if story.shape.protected and (declared or has_just_opened) and story.now.allowed - {declared}:
         yield f"the route allows {sorted(story.now.allowed)} instead of {declared}"
 
 
@@ -349,7 +349,7 @@ def data_stays(story: Story) -> Iterator[str]:
 
 
 INVARIANTS = (
-    stays_guarded,
+    stays_protected,
     data_stays,
     rollback_restores,
     keeps_serving,

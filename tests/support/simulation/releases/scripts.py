@@ -347,8 +347,8 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes", rename=True),
         Maintain(),
     ),
-    "guard-outlasts-its-release": (
-        Shape(failure_action="rollback", route=True, guard=True, pod=True),
+    "access-rules-outlast-their-release": (
+        Shape(failure_action="rollback", route=True, protected=True, pod=True),
         Deploy(),
         Deploy(program="crashes"),
         Deploy(program="crashes", rename=True, atomic=True),

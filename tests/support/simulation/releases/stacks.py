@@ -40,8 +40,8 @@ class Shape(Data):
     #: The monitor period is longer than the default one.
     long_monitor: bool = True
     route: bool = False
-    #: The route has the guard of `File.allowed`.
-    guard: bool = False
+    #: The route has the access rules of `File.allowed`.
+    protected: bool = False
     port: bool = False
     canary: bool = False
     autoscale: bool = False
@@ -105,7 +105,7 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
         deploy["placement"]["constraints"] = [f"node.id == {file.node}"]
     if file.program == "unplaceable":
         deploy["placement"]["constraints"] = ["node.labels.disk == ssd"]
-    guard = {"allow": file.allowed} if shape.guard and file.allowed else {}
+    rules = {"allow": file.allowed} if shape.protected and file.allowed else {}
     options = [
         (shape.health_check, site, "healthcheck", {"test": ["CMD", "true"], "interval": "1s"}),
         (shape.port, site, "ports", [f"{PUBLISHED_PORT}:{file.port}"]),
@@ -117,7 +117,7 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
             "depends_on",
             {"migrate": {"condition": "service_completed_successfully"}},
         ),
-        (shape.route, extensions, "routes", [{"host": HOST, "port": file.port, **guard}]),
+        (shape.route, extensions, "routes", [{"host": HOST, "port": file.port, **rules}]),
         (shape.canary, extensions, "canary", {"replicas": 1}),
         (shape.autoscale, extensions, "autoscale", {"min": shape.replicas, "max": 4, "requests": 20}),
         (shape.idle, extensions, "idle_after", f"{IDLE_S}s"),

@@ -141,7 +141,9 @@ class World(Cluster):
             any(service.proxy_protocol for node in nodes for service in node.services),
             await self.history(),
             await self.api.cluster.status("shop"),
-            frozenset(tuple(each.guards[HOST].allow) if HOST in each.guards else () for each in routed),
+            frozenset(
+                tuple(each.protected_hosts[HOST].allow) if HOST in each.protected_hosts else () for each in routed
+            ),
         )
 
     def _listener(self, backend: Backend) -> Process | None:

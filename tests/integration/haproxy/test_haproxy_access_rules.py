@@ -12,12 +12,13 @@ from typing import Any
 
 import pytest
 
-from orch_agent.ingress import guard_rules
+from orch_agent.ingress import access_checks
+from orch_agent.ingress.config import ACCESS_SCRIPT_FILE
 from orch_agent.ingress.launcher import CONFIG_FILE
-from orch_agent.ingress.maps import GUARDS_MAP, ROUTES_MAP, Map
-from orch_proto.dispatcher_pb2 import AssignedGuard
+from orch_agent.ingress.maps import ACCESS_RULES_MAP, ROUTES_MAP, Map
+from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_support.cancellation import TaskGroup
-from support.agent.guard_harness import ANN, basic, close_shop, http2, passwords
+from support.agent.access_harness import ANN, basic, close_shop, http2, passwords
 from support.agent.haproxy_harness import SHOP, UPGRADE, Harness, Response, route, with_harness
 from support.polling import until
 
@@ -59,7 +60,7 @@ async def test_passwords(harness: Harness) -> None:
 async def test_addresses(harness: Harness) -> None:
     """Ranges match exactly, in their own family. Only a trusted proxy may name the client, and all parts must pass."""
     ranges = ["127.0.8.0/25", "fd00:8::/33", "10.1.2.3/32", "10.1.2.0/31", "11.0.0.0/8", "11.1.0.0/16"]
-    await close_shop(harness, AssignedGuard(allow=ranges))
+    await close_shop(harness, AssignedAccessRules(allow=ranges))
     response = await harness.ask("shop.test/", {"X-Forwarded-For": "127.0.8.1"})
     assert (response.status, response.body) == (403, b"this site is closed to your address, 127.0.0.1\n")
     assert harness.assigned.ingress is not None
@@ -81,7 +82,7 @@ async def test_addresses(harness: Harness) -> None:
 async def test_attack(harness: Harness) -> None:
     """No path, header, protocol, reused connection or TLS name gets a page."""
     await harness.assign("open", route("open.test"), tasks=["open"])
-    await harness.assign("wild", route("*.wild.test"), tasks=["wild"], guards={"*.wild.test": passwords()})
+    await harness.assign("wild", route("*.wild.test"), tasks=["wild"], protected_hosts={"*.wild.test": passwords()})
     await close_shop(harness, passwords("ann:example", public=["/hooks"]))
     for target in ESCAPES:
         assert (await (await harness.connect("shop.test")).ask(target)).status in (400, 401), target
@@ -110,33 +111,33 @@ async def test_attack(harness: Harness) -> None:
 
 @pytest.mark.slow
 @with_harness()
-async def test_an_invalid_guard_denies(harness: Harness) -> None:
-    """Nothing of it reaches a command, and the entries of the previous guard go."""
+async def test_invalid_access_rules_deny(harness: Harness) -> None:
+    """Nothing of them reaches a command, and the entries of the previous access rules go."""
     await close_shop(harness, passwords("ann:example"))
-    for guard in (
-        AssignedGuard(),
-        AssignedGuard(allow=["0.0.0.0/0", "x; clear map routes.map"]),
-        AssignedGuard(password_salt="a:b"),
-        AssignedGuard(password_salt="a", password_digests=[b""]),
-        AssignedGuard(login="auth.test/\nshow info"),
+    for rules in (
+        AssignedAccessRules(),
+        AssignedAccessRules(allow=["0.0.0.0/0", "x; clear map routes.map"]),
+        AssignedAccessRules(password_salt="a:b"),
+        AssignedAccessRules(password_salt="a", password_digests=[b""]),
+        AssignedAccessRules(login="auth.test/\nshow info"),
         passwords(public=[""]),
         passwords(public=["/a b"]),
     ):
-        await close_shop(harness, guard)
+        await close_shop(harness, rules)
         response = await harness.ask("shop.test/", ANN)
         assert response.status == 503
         assert b"Temporarily unavailable" in response.body
-    await until(lambda: not (harness.directory / GUARDS_MAP).read_text())
+    await until(lambda: not (harness.directory / ACCESS_RULES_MAP).read_text())
 
 
 @pytest.mark.slow
 @with_harness()
 async def test_a_change_denies_no_user(harness: Harness) -> None:
-    """Neither the switch between large guards nor the removal of the previous one is noticed."""
+    """Neither the switch between large access rules nor the removal of the previous ones is noticed."""
 
     async def change() -> None:
         await close_shop(harness, passwords("ann:example", *map(str, range(1000)), allow=ranges))
-        await until(lambda: (harness.directory / GUARDS_MAP).read_text().count("/parts") == 1)
+        await until(lambda: (harness.directory / ACCESS_RULES_MAP).read_text().count("/parts") == 1)
 
     ranges = ["127.0.0.0/9", *(f"10.0.{number}.0/25" for number in range(255))]
     await close_shop(harness, passwords("ann:example", allow=ranges))
@@ -163,7 +164,7 @@ async def test_strangers_do_not_count(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness(backends=1)
 async def test_held_requests(harness: Harness) -> None:
-    """They must pass a guard that came while they waited, and keep their password through a reload."""
+    """They must pass access rules that came while they waited, and keep their password through a reload."""
 
     async def hold(*headers: dict[str, str]) -> list[asyncio.Task[Response]]:
         held = [asyncio.create_task(harness.ask("shop.test/", each)) for each in headers]
@@ -198,7 +199,7 @@ async def test_no_gap(harness: Harness) -> None:
     async with TaskGroup() as group:
         strangers = [group.create_task(stranger()) for _ in range(3)]
         for number in range(4):
-            await close_shop(harness, AssignedGuard(allow=[f"10.0.0.{number}"]))
+            await close_shop(harness, AssignedAccessRules(allow=[f"10.0.0.{number}"]))
             await close_shop(harness, passwords("ann:example", f"bob:{number}"))
         await harness.assign("more", route("more.test"))
         await harness.stop_agent()
@@ -217,43 +218,43 @@ async def test_no_gap(harness: Harness) -> None:
 
 @pytest.mark.slow
 @with_harness()
-async def test_a_guard_does_not_wait_for_the_network(harness: Harness) -> None:
+async def test_access_rules_do_not_wait_for_the_network(harness: Harness) -> None:
     """It is in force, and in the files, while the network process hangs."""
     await harness.assign("web", SHOP, tasks=["web"])
     async with harness.network_lock:
         change = asyncio.create_task(close_shop(harness, passwords()))
-        await until(lambda: bool((harness.directory / GUARDS_MAP).read_text()))
+        await until(lambda: bool((harness.directory / ACCESS_RULES_MAP).read_text()))
         assert (await harness.ask("shop.test/")).status == 401
     await change
 
 
-async def _leave_a_proxy_without_guards(harness: Harness) -> None:
-    """Stops the agent, and closes the shop while a proxy serves it whose configuration knows no guards."""
+async def _leave_a_proxy_without_access_rules(harness: Harness) -> None:
+    """Stops the agent, and closes the shop while a proxy serves it whose configuration knows no access rules."""
     await harness.assign("open", route("open.test"), tasks=["open"])
     await harness.assign("web", SHOP, tasks=["web"])
     await harness.stop_agent()
     files = harness.haproxy.files
     text = (harness.directory / CONFIG_FILE).read_text().replace("  description ", "  description old")
-    for rules in (guard_rules.ROUTE_QUESTION, guard_rules.CHECK, guard_rules.AFTER_HOLD, guard_rules.TO_TASK):
+    for rules in (access_checks.ROUTE_QUESTION, access_checks.CHECK, access_checks.AFTER_HOLD, access_checks.TO_TASK):
         text = text.replace(rules.replace("\\\n", ""), "")
     files.write(CONFIG_FILE, text)
-    files.write("guards.lua", "")
+    files.write(ACCESS_SCRIPT_FILE, "")
     entries = (harness.directory / ROUTES_MAP).read_text().splitlines()
     files.write(ROUTES_MAP, "".join(":".join(line.split(":")[:5]) + "\n" for line in entries))
-    (harness.directory / GUARDS_MAP).unlink()
+    (harness.directory / ACCESS_RULES_MAP).unlink()
     killed = harness.process
     assert killed is not None
     os.killpg(killed.pid, signal.SIGKILL)
     await until(lambda: harness.process not in (None, killed))
     assert (await harness.ask("shop.test/")).status == 200
-    harness.assigned.services["web"].guards["shop.test"].CopyFrom(passwords("ann:example"))
+    harness.assigned.services["web"].protected_hosts["shop.test"].CopyFrom(passwords("ann:example"))
 
 
 @pytest.mark.slow
 @with_harness()
 async def test_upgrade(harness: Harness) -> None:
-    """The proxy reloads without losing a request, and the connections to the old process are guarded."""
-    await _leave_a_proxy_without_guards(harness)
+    """The proxy reloads without losing a request, and the connections to the old process are protected."""
+    await _leave_a_proxy_without_access_rules(harness)
     client = await harness.connect("shop.test")
     await client.ask()
     upgrade = asyncio.create_task(harness.restart_agent())
@@ -269,7 +270,7 @@ async def test_upgrade(harness: Harness) -> None:
 @with_harness(hold_ms=100)
 async def test_upgrade_whose_reload_fails(harness: Harness) -> None:
     """The old process continues with the open hosts only."""
-    await _leave_a_proxy_without_guards(harness)
+    await _leave_a_proxy_without_access_rules(harness)
     harness.haproxy.files.write("backends/broken.cfg", "nonsense\n")
     harness.options = replace(harness.options, start_ms=500)
     await harness.restart_agent()
@@ -281,7 +282,7 @@ async def test_upgrade_whose_reload_fails(harness: Harness) -> None:
 
 @pytest.mark.slow
 @with_harness()
-async def test_a_wildcard_never_answers_for_a_guarded_host(harness: Harness) -> None:
+async def test_a_wildcard_never_answers_for_a_protected_host(harness: Harness) -> None:
     """Not between the commands that add both, or that replace the host's routes."""
     await harness.assign("shop", SHOP, tasks=["web"])
     statuses: set[int] = set()
@@ -295,7 +296,9 @@ async def test_a_wildcard_never_answers_for_a_guarded_host(harness: Harness) -> 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Map, "set", send_and_knock)
         for name in ("a.x.test/api", "a.x.test", "a.x.test/docs"):
-            await harness.assign("web", route("*.x.test"), route(name), tasks=["web"], guards={"a.x.test": passwords()})
+            await harness.assign(
+                "web", route("*.x.test"), route(name), tasks=["web"], protected_hosts={"a.x.test": passwords()}
+            )
     assert statuses - {404} == {401}
     await harness.assign("web", route("*.x.test"), tasks=["web"])
     assert (await harness.ask("a.x.test/")).status == 200

@@ -1,4 +1,4 @@
-"""A small request with routes and guards cannot multiply the leader's work."""
+"""A small request with routes and access rules cannot multiply the leader's work."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from orch_manager.store.schema import copy_of
-from orch_model.ingress.guards import assigned_routes
+from orch_model.ingress.access_rules import assigned_routes
 from orch_proto import defaults
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from support.simulation.route_harness import READER, World, simulated, web
@@ -32,14 +32,14 @@ async def test_more_logins_do_not_read_the_routes_again(world: World) -> None:
 
 
 @simulated
-async def test_a_plan_stops_copying_guards_that_could_not_be_stored(world: World) -> None:
-    """Each service of a host gets its guard, so a reader could otherwise fill the leader's memory."""
-    guarded = web(f"{{host: a.test, allow: [10.0.0.0/8], public: [/{'a' * 200}]}}")
-    request = world.request(web=guarded, **{f"s{n}": web(f"a.test/{n}") for n in range(10)})
+async def test_a_plan_stops_copying_access_rules_that_could_not_be_stored(world: World) -> None:
+    """Each service of a host gets its access rules, so a reader could otherwise fill the leader's memory."""
+    protected = web(f"{{host: a.test, allow: [10.0.0.0/8], public: [/{'a' * 200}]}}")
+    request = world.request(web=protected, **{f"s{n}": web(f"a.test/{n}") for n in range(10)})
     with (
         patch.object(defaults, "TRANSACTION_BYTES", 1000),
-        patch("orch_manager.store.guards.copy_of", wraps=copy_of) as copy,
-        pytest.raises(FailedPrecondition, match="the guards of all services"),
+        patch("orch_manager.store.access_rules.copy_of", wraps=copy_of) as copy,
+        pytest.raises(FailedPrecondition, match="the access rules of all services"),
     ):
         await world.call("PlanStack", request, READER)
     assert copy.call_count == 5

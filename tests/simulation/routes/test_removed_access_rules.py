@@ -1,4 +1,4 @@
-"""A host that has left returns with its last guard, whatever brings it back, unless that declares the host."""
+"""A host that has left returns with its last access rules, whatever brings it back, unless that declares the host."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
-from orch_model.ingress.guards import assigned_guards, assigned_routes
+from orch_model.ingress.access_rules import assigned_access_rules, assigned_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack
@@ -26,7 +26,7 @@ def state(world: World, host: str = "a.test") -> str:
     services = world.cluster.store.all(Service)
     for name in (host, wildcard_of(host)):
         if serving := [each for each in services if any(route.host == name for route in assigned_routes(each))]:
-            return "guarded" if all(name in assigned_guards(each) for each in serving) else "open"
+            return "protected" if all(name in assigned_access_rules(each) for each in serving) else "open"
     return "unrouted"
 
 
@@ -46,7 +46,7 @@ async def test_an_automatic_rollback_restores_a_path(world: World) -> None:
     for agent in world.cluster.agents:
         agent.end_programs(task_states.FAILED, service_name="shop_api")
     await asyncio.sleep(60)
-    assert state(world) == "guarded"
+    assert state(world) == "protected"
 
 
 @simulated
@@ -54,38 +54,38 @@ async def test_a_wildcard_covers_its_hosts_again(world: World) -> None:
     await release(world, web=web(f"{WILDCARD}, {{host: {BELOW}, {ALLOW}}}"))
     await release(world, web=web(WILDCARD))
     await release(world, web=web("b.test", image="web:2"))
-    assert f"{BELOW} keeps its guard" in str((await world.roll_back_stack(to=2)).warnings)
-    assert (state(world, BELOW), state(world, "b.x.localhost")) == ("guarded", "open")
+    assert f"{BELOW} keeps its access rules" in str((await world.roll_back_stack(to=2)).warnings)
+    assert (state(world, BELOW), state(world, "b.x.localhost")) == ("protected", "open")
 
 
 @simulated
-async def test_a_path_keeps_the_guard_that_it_took_from_its_wildcard(world: World) -> None:
-    guarded = web(f"{{host: {WILDCARD}, {ALLOW}}}")
-    await release(world, web=guarded)
-    await release(world, web=guarded, api=web(f"{BELOW}/api"))
+async def test_a_path_keeps_the_access_rules_that_it_took_from_its_wildcard(world: World) -> None:
+    protected = web(f"{{host: {WILDCARD}, {ALLOW}}}")
+    await release(world, web=protected)
+    await release(world, web=protected, api=web(f"{BELOW}/api"))
     await release(world, web=web("b.test", image="web:2"))
     await world.roll_back_stack(to=2)
-    assert state(world, BELOW) == "guarded"
+    assert state(world, BELOW) == "protected"
 
 
 @simulated
 async def test_the_declaration_may_have_left_the_history(world: World) -> None:
-    """Once no release has the host, the next change of routes forgets its guard."""
+    """Once no release has the host, the next change of routes forgets its access rules."""
     await release(world, web=web(OFFICE), api=web("a.test/api"))
     for number in range(defaults.STACK_HISTORY + 2):
         await release(world, api=web("a.test/api", image=f"web:{number + 2}"))
     await release(world, api=web("b.test/api", image="web:99"))
     await world.roll_back_stack()
-    assert state(world) == "guarded"
+    assert state(world) == "protected"
     for number in range(defaults.STACK_HISTORY + 2):
         await release(world, api=web("b.test/api", image=f"web:{number + 100}"))
     await release(world, api=web("c.test/api"))
-    assert not world.cluster.store.all(Stack)[0].ended_guards
+    assert not world.cluster.store.all(Stack)[0].removed_access_rules
 
 
 @simulated
 async def test_a_service_outside_a_stack_remembers_too(world: World) -> None:
-    """It has no history. One rollback restores a path, and the other a route from before the guard."""
+    """It has no history. One rollback restores a path, and the other a route from before the access rules."""
     await world.create("solo", {"host": "a.test", "port": 80}, {"host": "b.test", "path": "/api", "port": 80})
     await world.settle()
     spec = world.spec("solo")
@@ -93,7 +93,7 @@ async def test_a_service_outside_a_stack_remembers_too(world: World) -> None:
     spec.task.container.image = "web:2"
     del spec.endpoint.routes[:]
     for host in ("a.test", "b.test"):
-        spec.endpoint.routes.add(host=host, port=80, guard={"allow": ["10.0.0.0/8"]})
+        spec.endpoint.routes.add(host=host, port=80, access_rules={"allow": ["10.0.0.0/8"]})
     await world.update(spec)
     await asyncio.sleep(10)
     del spec.endpoint.routes[:], spec.task.placement.constraints[:]
@@ -102,15 +102,15 @@ async def test_a_service_outside_a_stack_remembers_too(world: World) -> None:
     assert (state(world), state(world, "b.test")) == ("unrouted", "unrouted")
     await world.roll_back("solo")
     await world.settle()
-    assert (state(world), state(world, "b.test")) == ("guarded", "guarded")
+    assert (state(world), state(world, "b.test")) == ("protected", "protected")
 
 
 @simulated
 async def test_a_deploy_that_declares_the_host_decides(world: World) -> None:
-    """Once it has opened the host, the earlier guard stays away from its paths and its wildcard."""
+    """Once it has opened the host, the earlier access rules stay away from its paths and its wildcard."""
     await release(world, web=web(f"{{host: {BELOW}, {ALLOW}}}"))
     await release(world, web=web("b.test"))
-    assert "keeps its guard" in str((await world.deploy(web=web(f"{BELOW}/api"))).warnings)
+    assert "keeps its access rules" in str((await world.deploy(web=web(f"{BELOW}/api"))).warnings)
     await release(world, web=web("b.test"))
     for route in (BELOW, f"{BELOW}/api", WILDCARD):
         await release(world, web=web(route))

@@ -1,4 +1,4 @@
-"""Every transaction settles guards, so that must read no more in a large cluster than in a small one."""
+"""Every transaction settles access rules, so that must read no more in a large cluster than in a small one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from copy import deepcopy
 from typing import Any
 
 from orch_manager.admission.routes import _Load, _totals
-from orch_manager.store.guards import with_settled_guards
+from orch_manager.store.access_rules import with_settled_access_rules
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 from orch_proto.objects_pb2 import Service
@@ -22,29 +22,29 @@ class _CountingState(PendingState):
         return found
 
 
-def _guarded(name: str) -> Service:
+def _protected(name: str) -> Service:
     service = Service(id=name, spec={"annotations": {"name": name}})
-    route = service.spec.endpoint.routes.add(host=f"{name}.x.test", guard={"login": "auth.x.test/verify"})
-    service.guards[route.host].guard.CopyFrom(route.guard)
+    route = service.spec.endpoint.routes.add(host=f"{name}.x.test", access_rules={"login": "auth.x.test/verify"})
+    service.protected_hosts[route.host].access_rules.CopyFrom(route.access_rules)
     return service
 
 
 def _cost(old: Service | None, new: Service, others: int) -> tuple[int, int]:
     state = _CountingState(State())
-    for service in (new, *(_guarded(f"s{number}") for number in range(others))):
+    for service in (new, *(_protected(f"s{number}") for number in range(others))):
         state.set(Service, service.id, service)
-    with_settled_guards(state, {new.id: old}, {})
+    with_settled_access_rules(state, {new.id: old}, {})
     return state.searches, state.results
 
 
 def test_a_write_that_changes_no_route_searches_nothing() -> None:
     """Whether or not the service has routes."""
-    assert _cost(None, Service(id="a"), 5) == _cost(_guarded("a"), _guarded("a"), 5) == (0, 0)
+    assert _cost(None, Service(id="a"), 5) == _cost(_protected("a"), _protected("a"), 5) == (0, 0)
 
 
-def test_other_guards_in_the_domain_are_not_read() -> None:
+def test_other_access_rules_in_the_domain_are_not_read() -> None:
     """A service is created, joins a team, or is removed."""
-    service = _guarded("a")
+    service = _protected("a")
     moved, removed = deepcopy(service), deepcopy(service)
     moved.team, removed.pending_delete = "shop", True
     for old, new in ((None, service), (service, moved), (service, removed)):

@@ -1,4 +1,4 @@
-"""The life cycle of guards on a whole manager. See docs/decisions/0103-guards.md."""
+"""The life cycle of access rules on a whole manager. See docs/decisions/0103-access-rules.md."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
+from orch_manager.dispatcher.access_rules import open_part
 from orch_manager.dispatcher.endpoints import header_of
-from orch_manager.dispatcher.guards import open_part
-from orch_manager.store.guards import holders, settle_guards
+from orch_manager.store.access_rules import holders, settle_access_rules
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.guards import assigned_guards, assigned_routes
+from orch_model.ingress.access_rules import assigned_access_rules, assigned_routes
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import is_obsolete
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
-from orch_proto.objects_pb2 import HostGuard, Secret, Service
+from orch_proto.objects_pb2 import HostAccessRules, Secret, Service
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from support.simulation.reports import problems, snapshot
@@ -37,18 +37,20 @@ WILDCARD = "'*.x.localhost'"
 BELOW = "{host: a.x.localhost, passwords: pem}"
 
 
-def in_force(world: World) -> HostGuard:
-    """Returns the guard of a.test, which all its services and the route without a path must agree on."""
+def in_force(world: World) -> HostAccessRules:
+    """Returns the access rules of a.test, which all its services and the route without a path must agree on."""
     services = holders(world.cluster.store, "a.test")
-    first, *others = (service.guards.get("a.test", HostGuard()) for service in services)
+    first, *others = (service.protected_hosts.get("a.test", HostAccessRules()) for service in services)
     assert all(other == first for other in others)
     routes = (route for service in services if not service.is_retiring for route in service.spec.endpoint.routes)
-    assert all(route.guard == first.guard for route in routes if (route.host, route.path) == ("a.test", ""))
+    assert all(
+        route.access_rules == first.access_rules for route in routes if (route.host, route.path) == ("a.test", "")
+    )
     return first
 
 
 def passwords(world: World) -> str:
-    return (world.cluster.store.get(Secret, in_force(world).guard.passwords_id) or Secret()).spec.data.decode()
+    return (world.cluster.store.get(Secret, in_force(world).access_rules.passwords_id) or Secret()).spec.data.decode()
 
 
 def assigned(world: World) -> dict[str, str]:
@@ -57,7 +59,10 @@ def assigned(world: World) -> dict[str, str]:
     for service in store.all(Service):
         for route in assigned_routes(service):
             assert route_name(route) not in found
-            secret = store.get(Secret, service.guards.get(route.host, HostGuard()).guard.passwords_id) or Secret()
+            secret = (
+                store.get(Secret, service.protected_hosts.get(route.host, HostAccessRules()).access_rules.passwords_id)
+                or Secret()
+            )
             found[route_name(route).replace(".x.localhost", "")] = secret.spec.data.decode()
     return found
 
@@ -71,11 +76,11 @@ async def remove(world: World, name: str, kind: Any = SERVICE) -> Any:
 
 
 @simulated
-async def test_a_guard_lasts_as_long_as_its_host(world: World) -> None:
+async def test_access_rules_last_as_long_as_their_host(world: World) -> None:
     """It keeps its secret too, through a removal, a prune, and a deploy that replaces the host's only route."""
     assert not said(await world.deploy(key="ann:one", web=web(CLOSED), api=API))
     await world.settle()
-    assert "keeps its guard" in said(await remove(world, "shop_web"))
+    assert "keeps its access rules" in said(await remove(world, "shop_web"))
     await world.settle()
     with pytest.raises(FailedPrecondition, match="used by service shop_api"):
         await remove(world, "shop_pem", OBJECT_KIND_SECRET)
@@ -86,18 +91,18 @@ async def test_a_guard_lasts_as_long_as_its_host(world: World) -> None:
     await world.settle()
     assert passwords(world) == "ann:one"
     assert "a.test is now open to everyone" in said(await world.deploy(web=web("a.test"), api=API))
-    assert in_force(world) == HostGuard()
+    assert in_force(world) == HostAccessRules()
     await world.deploy(web=web(OFFICE), api=API)
     await world.call("RemoveStack", control.RemoveStackRequest(name="shop"))
     await world.deploy("blog", api=API)
-    assert in_force(world) == HostGuard(), "the next owner inherits nothing"
+    assert in_force(world) == HostAccessRules(), "the next owner inherits nothing"
     await world.settle()
     assert not world.cluster.store.all(Secret)
 
 
 @simulated
 async def test_no_rollback_changes_who_enters(world: World) -> None:
-    """New passwords restart nothing. Only an open host gets the guard of the restored release."""
+    """New passwords restart nothing. Only an open host gets the access rules of the restored release."""
     await world.deploy(web=web("a.test", image="web:0"), api=API)
     await world.settle()
     await world.deploy(key="ann:one", web=web(CLOSED), api=API)
@@ -108,12 +113,12 @@ async def test_no_rollback_changes_who_enters(world: World) -> None:
     await world.settle()
     assert world.tasks() == tasks
     for release, image in ((0, "web:0"), (2, "web:1")):
-        assert said(await world.roll_back_stack(to=release)).startswith("a.test keeps its latest guard")
+        assert said(await world.roll_back_stack(to=release)).startswith("a.test keeps its latest access rules")
         await world.settle()
         assert (passwords(world), world.spec().task.container.image) == ("ann:two", image)
     await world.deploy(key="ann:three", web=web(CLOSED, image="web:2"), api=API)
     await world.settle()
-    assert "keeps its latest guard" in said(await world.roll_back())
+    assert "keeps its latest access rules" in said(await world.roll_back())
     await world.update(world.spec())
     await world.settle()
     assert passwords(world) == "ann:three"
@@ -125,13 +130,13 @@ async def test_no_rollback_changes_who_enters(world: World) -> None:
 
 @simulated
 async def test_a_write_that_declares_nothing_opens_nothing(world: World) -> None:
-    """That holds for code that knows nothing about guards."""
+    """That holds for code that knows nothing about access rules."""
 
     def forget(transaction: Transaction) -> None:
         for stored in transaction.all(Service):
             service = transaction.edit(Service, stored.id)
-            service.ClearField("guards")
-            service.spec.endpoint.routes[0].ClearField("guard")
+            service.ClearField("protected_hosts")
+            service.spec.endpoint.routes[0].ClearField("access_rules")
             transaction.update(service)
 
     await world.deploy(key="ann:one", web=web(CLOSED), api=API)
@@ -148,24 +153,24 @@ async def test_a_pruned_service_follows_its_successor(world: World) -> None:
     await asyncio.sleep(10)
     await world.update(world.spec())
     assert len(holders(world.cluster.store, "a.test")) == 2
-    assert world.spec().endpoint.routes[0].guard == in_force(world).guard, "an update may bring it back"
+    assert world.spec().endpoint.routes[0].access_rules == in_force(world).access_rules, "an update may bring it back"
     assert passwords(world) == "ann:one"
 
 
 @simulated
-async def test_single_writes_declare_guards(world: World) -> None:
+async def test_single_writes_declare_access_rules(world: World) -> None:
     """As those of docker stack deploy do, in any order."""
     await world.deploy(api=API, web=web(""))
     spec = world.spec()
-    spec.endpoint.routes.add(host="a.test", port=80, guard={"allow": ["10.0.0.0/8"]})
+    spec.endpoint.routes.add(host="a.test", port=80, access_rules={"allow": ["10.0.0.0/8"]})
     await world.update(spec)
     docs = world.spec("shop_api")
     docs.annotations.name, docs.endpoint.routes[0].path = "shop_docs", "/docs"
     await world.call("Create", control.CreateRequest(spec=control.Spec(service=docs)))
-    assert in_force(world).guard.allow == ["10.0.0.0/8"]
-    spec.endpoint.routes[0].ClearField("guard")
+    assert in_force(world).access_rules.allow == ["10.0.0.0/8"]
+    spec.endpoint.routes[0].ClearField("access_rules")
     assert "no longer has allow" in said(await world.update(spec))
-    assert in_force(world) == HostGuard()
+    assert in_force(world) == HostAccessRules()
 
 
 @simulated
@@ -177,7 +182,7 @@ async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
         unchecked.spec.secrets[0].data = content.encode()
         return unchecked
 
-    with pytest.raises(InvalidArgument, match=r"secret shop_pem cannot guard a\.test: line 2 lacks"):
+    with pytest.raises(InvalidArgument, match=r"secret shop_pem cannot protect a\.test: line 2 lacks"):
         await world.call("ApplyStack", request("ann:one\nbob"))
     assert not world.cluster.store.all(Secret)
     await world.deploy(key="ann:one", web=web(CLOSED))
@@ -185,9 +190,12 @@ async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
     plans = {str(await world.call("PlanStack", request(guess), READER)) for guess in ("ann:one", "ann:two", "bob")}
     assert len(plans) == 1
     await world.allow("evil", "b.test")
-    for guard in ({"passwords": "shop_pem"}, {"passwords": "x", "passwords_id": in_force(world).guard.passwords_id}):
+    for rules in (
+        {"passwords": "shop_pem"},
+        {"passwords": "x", "passwords_id": in_force(world).access_rules.passwords_id},
+    ):
         with pytest.raises((NotFound, PermissionDenied)):
-            await world.create("evil_web", {"host": "b.test", "port": 80, "guard": guard}, user=EVIL)
+            await world.create("evil_web", {"host": "b.test", "port": 80, "access_rules": rules}, user=EVIL)
 
 
 @simulated
@@ -240,13 +248,13 @@ async def test_a_login_does_not_fall_to_a_shorter_path(world: World) -> None:
     await remove(world, "shop_sso")
     assert "has no route of its own" in said(await world.deploy(web=web(LOGIN), site=web("auth.test")))
     (service,) = holders(world.cluster.store, "a.test")
-    assert assigned_guards(service)["a.test"].login_route_path == "/verify"
+    assert assigned_access_rules(service)["a.test"].login_route_path == "/verify"
     assert not said(await world.deploy(web=web(LOGIN.replace("verify", "verify/2")), site=web("auth.test")))
 
 
 @simulated
 async def test_a_login_is_bound_to_a_route_that_comes_later(world: World) -> None:
-    """`docker stack deploy` creates one service after another. Another stack's route needs an update of the guard."""
+    """`docker stack deploy` creates one service after another. Another stack's route needs an update of the rules."""
     await world.deploy(web=web(LOGIN), site=web("auth.test"))
     spec = world.spec("shop_site")
     spec.annotations.name, spec.endpoint.routes[0].path = "shop_sso", "/verify"
@@ -273,7 +281,7 @@ async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
     assert in_force(world).login_owner == "shop/stack shop-auth"
     assert not said(await world.deploy(user=SHOP, web=web(LOGIN), api=API))
     (blog,) = holders(world.cluster.store, "b.test")
-    assert assigned_guards(blog)["b.test"].login_owner == "/stack shop-auth"
+    assert assigned_access_rules(blog)["b.test"].login_owner == "/stack shop-auth"
 
 
 @simulated
@@ -293,24 +301,24 @@ async def test_a_team_cannot_fill_the_proxy_with_ranges(world: World) -> None:
 
 
 @simulated
-async def test_guards_always_fit_into_what_nodes_get(world: World) -> None:
+async def test_access_rules_always_fit_into_what_nodes_get(world: World) -> None:
     """Otherwise their service would not be sent, and its hosts would fall to the open wildcard."""
 
-    def guarded(first: int, count: int) -> str:
+    def protected(first: int, count: int) -> str:
         return web(", ".join(BELOW.replace("a.x", f"h{first + number}.x") for number in range(count)))
 
     deploy = partial(world.deploy, key="\n".join(f"user{number}:p" for number in range(256)), web=web(WILDCARD))
-    with pytest.raises(FailedPrecondition, match="the guards of service shop_one have"):
-        await deploy(one=guarded(0, 250))
-    await deploy(one=guarded(0, 90), two=guarded(90, 90), three=guarded(180, 90))
+    with pytest.raises(FailedPrecondition, match="the access rules of service shop_one have"):
+        await deploy(one=protected(0, 250))
+    await deploy(one=protected(0, 90), two=protected(90, 90), three=protected(180, 90))
     for name in ("shop_one", "shop_two", "shop_three"):
         await remove(world, name)
     header = header_of(world.cluster.store, world.cluster.store.find(Service, name="shop_web")[0], Counter())
-    assert len(header.guards) == 270
+    assert len(header.protected_hosts) == 270
 
 
 @simulated
-async def test_a_node_without_guards_gets_no_host_of_a_service_with_a_login(world: World) -> None:
+async def test_a_node_without_access_rules_gets_no_host_of_a_service_with_a_login(world: World) -> None:
     """It would pass a forged identity on."""
     await world.deploy(web=web(f"{LOGIN}, open.test"), sso=web("auth.test"))
     store = world.cluster.store
@@ -319,19 +327,19 @@ async def test_a_node_without_guards_gets_no_host_of_a_service_with_a_login(worl
 
 
 @simulated
-async def test_ways_around_a_guard_are_named(world: World) -> None:
+async def test_ways_around_access_rules_are_named(world: World) -> None:
     """A published port, another host, a host below the wildcard, and a node that is cut off."""
     wildcard = "{host: '*.x.test', certificate: pem, allow: [10.0.0.0/8]}"
     world.cluster.agents[1].connected = False
     await asyncio.sleep(120)
-    guarded = web(f"{wildcard}, b.test", "ports: ['81:8080']")
-    warnings = said(await world.deploy(key=pem("*.x.test"), web=guarded, api=web("a.x.test")))
+    protected = web(f"{wildcard}, b.test", "ports: ['81:8080']")
+    warnings = said(await world.deploy(key=pem("*.x.test"), web=protected, api=web("a.x.test")))
     for text in ("not on its published ports", "but open on b.test", "a.x.test is open", "cannot reach node1"):
         assert text in warnings
 
 
 @simulated
-async def test_a_host_that_falls_to_its_wildcard_keeps_its_guard(world: World) -> None:
+async def test_a_host_that_falls_to_its_wildcard_keeps_its_access_rules(world: World) -> None:
     """After a deploy and after each kind of rollback, until a deploy declares it open."""
     failing = "deploy: {update_config: {failure_action: rollback}, placement: {constraints: [node.labels.a==b]}}"
     only_wildcard = partial(world.deploy, web=web(WILDCARD))
@@ -341,7 +349,7 @@ async def test_a_host_that_falls_to_its_wildcard_keeps_its_guard(world: World) -
         await world.deploy(key="ann:one", web=web(f"{WILDCARD}, {BELOW}", "" if undo else failing, image="web:2"))
         await asyncio.sleep(60 if undo else 700)
         if undo:
-            assert "a.x.localhost keeps its guard" in said(await undo())
+            assert "a.x.localhost keeps its access rules" in said(await undo())
         await world.settle()
         assert list(world.routes()) == ["*.x.localhost"]
         assert assigned(world) == {"*": "", "a": "ann:one"}
@@ -371,15 +379,15 @@ async def test_a_covered_host_follows_its_wildcard(world: World) -> None:
 
 
 @simulated
-async def test_a_host_is_covered_while_its_only_holder_stands_by(world: World) -> None:
+async def test_a_host_stays_protected_while_its_only_holder_stands_by(world: World) -> None:
     """The successor gets the route of a removed giver only in a later transaction."""
 
     def remove_giver(transaction: Transaction) -> list[str]:
         giver = transaction.edit(Service, transaction.find(Service, name="shop_old")[0].id)
         giver.pending_delete = True
         transaction.update(giver)
-        settle_guards(transaction)
-        return list(transaction.find(Service, name="shop_web")[0].covered_hosts)
+        settle_access_rules(transaction)
+        return list(transaction.find(Service, name="shop_web")[0].wildcard_served_hosts)
 
     deploy = partial(world.deploy, key="ann:one", web=web(WILDCARD))
     await deploy(old=web(BELOW))
@@ -392,12 +400,12 @@ async def test_a_host_is_covered_while_its_only_holder_stands_by(world: World) -
 
 
 @simulated
-async def test_a_host_that_leaves_its_wildcard_takes_the_guard_along(world: World) -> None:
-    """A rollback restores neither an open route nor old passwords below it. The same guard needs no covering."""
-    guarded = f"{{host: {WILDCARD}, passwords: pem}}"
+async def test_a_host_that_leaves_its_wildcard_takes_the_access_rules_along(world: World) -> None:
+    """A rollback restores neither an open route nor old passwords below it. Equal access rules need no copy."""
+    protected = f"{{host: {WILDCARD}, passwords: pem}}"
     await world.deploy(key="ann:one", web=web(f"{BELOW}, b.x.localhost, c.x.localhost/api"))
     await world.settle()
-    await world.deploy(key="ann:two", web=web(guarded, image="web:2"))
+    await world.deploy(key="ann:two", web=web(protected, image="web:2"))
     await world.settle()
     assert assigned(world) == {"*": "ann:two"}
     await world.roll_back_stack()
@@ -414,10 +422,10 @@ async def test_covered_hosts_cannot_pile_up(world: World) -> None:
         await world.deploy(stack, web=web(routes), admin=web(OFFICE.replace("a.test", f"h{host}.{stack}.localhost")))
 
     await world.allow("shop", "*.shop.localhost")
-    for stack, paths in (("blog", defaults.COVERING_ROUTES // 2), ("shop", defaults.TEAM_ROUTES // 4)):
+    for stack, paths in (("blog", defaults.WILDCARD_ROUTE_COPIES // 2), ("shop", defaults.TEAM_ROUTES // 4)):
         await deploy(stack, 1, paths)
         await deploy(stack, 2, paths)
-        with pytest.raises((FailedPrecondition, PermissionDenied), match=r"guarded hosts below it|routes in total"):
+        with pytest.raises((FailedPrecondition, PermissionDenied), match=r"protected hosts below it|routes in total"):
             await deploy(stack, 3, paths)
 
 
@@ -429,10 +437,10 @@ async def test_an_update_rebinds_a_login_only_if_it_changes_it(world: World) -> 
     spec = world.spec()
     spec.task.container.image = "web:2"
     await world.update(spec)
-    spec.endpoint.routes[0].guard.public.append("/hooks")
+    spec.endpoint.routes[0].access_rules.public.append("/hooks")
     assert "?v=2" in said(await world.update(spec))
     assert in_force(world).login_owner == "/stack shop"
-    spec.endpoint.routes[0].guard.login += "?v=2"
+    spec.endpoint.routes[0].access_rules.login += "?v=2"
     assert "stack auth now decides" in said(await world.update(spec))
 
 
@@ -451,19 +459,19 @@ async def test_a_failed_atomic_deploy_keeps_its_passwords(world: World) -> None:
 
 
 @simulated
-async def test_a_path_returns_with_the_last_guard_of_its_host(world: World) -> None:
+async def test_a_path_returns_with_the_last_access_rules_of_its_host(world: World) -> None:
     """The stack has moved to another host, and only the service without the declaration is rolled back."""
     await world.deploy(key="ann:one", web=web(CLOSED), api=API)
     await world.settle()
     await world.deploy(web=web("b.test"), api=web("b.test/api", image="web:2"))
     await world.settle()
     assert not holders(world.cluster.store, "a.test")
-    assert "a.test keeps its guard" in said(await world.roll_back("shop_api"))
+    assert "a.test keeps its access rules" in said(await world.roll_back("shop_api"))
     assert passwords(world) == "ann:one"
 
 
 @simulated
-async def test_a_guard_that_had_ended_returns_with_the_newest_passwords(world: World) -> None:
+async def test_removed_access_rules_return_with_the_newest_passwords(world: World) -> None:
     """The host was opened or removed in between, and the secret was pruned."""
     for key in ("ann:one", "ann:two"):
         await world.deploy(key=key, web=web(CLOSED))
@@ -477,7 +485,7 @@ async def test_a_guard_that_had_ended_returns_with_the_newest_passwords(world: W
 
 
 @simulated
-async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: World) -> None:
+async def test_removed_access_rules_return_as_they_were_last_declared(world: World) -> None:
     """Its secret was renamed, and it had got `allow`. A host that returns gets it even from an open release."""
     await world.deploy(web=web("a.test"))
     await world.settle()
@@ -489,9 +497,9 @@ async def test_a_guard_that_had_ended_returns_as_it_was_last_declared(world: Wor
     for route, release in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
         await world.deploy(web=web(route, image="web:2"))
         await world.settle()
-        assert "a.test keeps its latest guard" in said(await world.roll_back_stack(to=release))
+        assert "a.test keeps its latest access rules" in said(await world.roll_back_stack(to=release))
         await world.settle()
-        assert (passwords(world), in_force(world).guard.allow) == ("ann:two", ["10.0.0.0/8"])
+        assert (passwords(world), in_force(world).access_rules.allow) == ("ann:two", ["10.0.0.0/8"])
         assert not is_obsolete(world.cluster.store.find(Secret, name="shop_new")[0])
 
 

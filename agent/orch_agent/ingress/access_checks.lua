@@ -1,10 +1,10 @@
--- The actions of guard_rules.py, which also defines the constants that are missing here.
+-- The actions of access_checks.py, which also defines the constants that are missing here.
 --
 -- HAProxy's own HTTP client repeats a request that times out, reads a body of any size, and cannot use the successor's
 -- socket. A plain socket is enough, because its other end is HAProxy, which has validated the answer.
 
 local routes, hosts = Map.new(ROUTES_MAP, Map._beg), Map.new(HOSTS_MAP, Map._str)
-local guards = Map.new(GUARDS_MAP, Map._beg)
+local access_rules = Map.new(ACCESS_RULES_MAP, Map._beg)
 local SOCKET = os.getenv("DIRECTORY") .. "/" .. SUCCESSOR_SOCKET
 -- A reply must fit in one buffer.
 local REPLY_BYTES = 28000
@@ -26,10 +26,10 @@ local function present_route(txn)
 end
 
 local function owner_of(route) return route:match(FIELD.owner) end
-local function guard_of(route) return route:match(FIELD.guard) end
+local function rules_id_of(route) return route:match(FIELD.rules_id) end
 local function is_localhost(host) return ("." .. host):find("%.localhost$") end
 
--- Returns the host, the path with its query, the owner and the route's path of a guard's login service.
+-- Returns the host, the path with its query, the owner and the route's path of a host's login service.
 local function login_of(parts)
   local host, path, owner, route_path = parts:match("^[^:]*:[^:]*:([^:/]*)([^:]*):([^:]*):([^:]*)")
   return host, path == "" and "/" or path, owner, route_path
@@ -42,24 +42,25 @@ local function is_stand_in(host, route_path, route)
   if route ~= find_route(host, "") then return false end
   local wildcard = routes:lookup(wildcard_of(host) .. "/")
   if wildcard and wildcard:match(FIELD.service_id) == route:match(FIELD.service_id) then return true end
-  if not guard_of(route) then return false end
-  local parts = guards:lookup(guard_of(route) .. "/parts")
+  if not rules_id_of(route) then return false end
+  local parts = access_rules:lookup(rules_id_of(route) .. "/parts")
   return not parts or login_of(parts) ~= ""
 end
 
--- A question passes no guard, so it cannot cause another. Therefore it must not reach what another owner has closed.
+-- A question bypasses the access rules, so it cannot cause another question. Therefore it must not reach what
+  -- another owner has closed.
 local function may_ask(asking_host, asking_route, host, path, route)
   if owner_of(asking_route) == owner_of(route) then return true end
   if is_localhost(host) and not is_localhost(asking_host) then return false end
-  return not guard_of(route) or guards:lookup(guard_of(route) .. "/public" .. path .. "/")
+  return not rules_id_of(route) or access_rules:lookup(rules_id_of(route) .. "/public" .. path .. "/")
 end
 
 -- Routes a question, if it goes to the login service of the request that it describes.
 core.register_action("route_question", {"http-req"}, function(txn)
   local asking_host = txn.sf:req_fhdr("x-forwarded-host")
   local asking_route = find_route(asking_host, txn.sf:req_fhdr("x-forwarded-uri"):match("^[^?]*"))
-  local guard = asking_route and guard_of(asking_route)
-  local parts = guard and guards:lookup(guard .. "/parts")
+  local rules_id = asking_route and rules_id_of(asking_route)
+  local parts = rules_id and access_rules:lookup(rules_id .. "/parts")
   if not parts then return end
   local host, path, owner, route_path = login_of(parts)
   if host ~= txn.sf:req_fhdr("host") or path ~= txn.sf:pathq() then return end
@@ -170,7 +171,7 @@ end
 core.register_action("login", {"http-req"}, function(txn)
   local status, headers, body = parse(exchange(question(txn)))
   if present_route(txn) ~= txn:get_var("txn.route") or txn.sf:stopping() ~= "0" then
-    -- The guard or the backend may be another by now. Without a route, the request is passed on and starts again.
+    -- The rules or the backend may have changed by now. Without a route, the request is passed on and starts again.
     txn:unset_var("txn.route")
     txn:set_var("txn.admitted", true)
   elseif status >= 200 and status < 300 then
@@ -180,9 +181,9 @@ core.register_action("login", {"http-req"}, function(txn)
   end
 end)
 
-core.register_action("compare_guard", {"http-req"}, function(txn)
+core.register_action("compare_access_rules", {"http-req"}, function(txn)
   local route = present_route(txn)
-  local guard = route and guard_of(route)
-  if guard and guard ~= guard_of(txn:get_var("txn.route")) then txn:set_var("txn.has_new_guard", true) end
+  local rules_id = route and rules_id_of(route)
+  if rules_id and rules_id ~= rules_id_of(txn:get_var("txn.route")) then txn:set_var("txn.has_new_rules", true) end
   txn:set_var("txn.is_compared", true)
 end)

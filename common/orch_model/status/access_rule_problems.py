@@ -1,4 +1,4 @@
-"""Finds the guards that admit nobody, because their login service cannot answer."""
+"""Finds the access rules that admit nobody, because their login service cannot answer."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from orch_model.ingress.guards import (
+from orch_model.ingress.access_rules import (
     REBIND_ADVICE,
     assigned_routes,
     may_decide_for,
@@ -27,9 +27,9 @@ from orch_proto.objects_pb2 import Service
 _ASK_ADMIN: Final = "Ask an admin, whose `orch status` says why."
 
 
-def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields one problem for each such host."""
-    if not any(service.guards for service in snapshot.services.values()):
+    if not any(service.protected_hosts for service in snapshot.services.values()):
         return
     by_host: dict[str, list[Service]] = {}
     for service in sorted(snapshot.services.values(), key=lambda each: each.spec.annotations.name):
@@ -37,29 +37,35 @@ def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             by_host.setdefault(host, []).append(service)
     logins = LoginTargets(lambda host: by_host.get(host, ()))
     for host, services in by_host.items():
-        # The problem belongs to the service that declares the guard, if there is one.
+        # The problem belongs to the service that declares the access rules, if there is one.
         services.sort(key=lambda each: host not in map(route_name, each.spec.endpoint.routes))
-        guarded = next((each for each in services if host in each.guards and not is_stopped(each)), None)
-        if guarded is None or not guarded.guards[host].guard.login:
+        protected = next((each for each in services if host in each.protected_hosts and not is_stopped(each)), None)
+        if protected is None or not protected.protected_hosts[host].access_rules.login:
             continue
-        if problem := login_problem(snapshot, guarded, host, logins.find(guarded.guards[host].guard)):
+        if problem := login_problem(
+            snapshot, protected, host, logins.find(protected.protected_hosts[host].access_rules)
+        ):
             yield problem
 
 
-def has_foreign_login(guarded: Service, host: str) -> bool:
+def has_foreign_login(protected: Service, host: str) -> bool:
     """Returns whether the login of a host is bound to an owner that the team of its service cannot see."""
-    stored = guarded.guards[host]
-    return bool(stored.guard.login) and guarded.team not in ("", owner_team(stored.login_owner))
+    stored = protected.protected_hosts[host]
+    return bool(stored.access_rules.login) and protected.team not in ("", owner_team(stored.login_owner))
 
 
-def login_problem(snapshot: Snapshot, guarded: Service, host: str, target: LoginTarget | None) -> ClusterProblem | None:
+def login_problem(
+    snapshot: Snapshot, protected: Service, host: str, target: LoginTarget | None
+) -> ClusterProblem | None:
     """Returns the problem of a host whose login leads to `target`, if that cannot answer."""
     summary = f"admits nobody to {host}"
-    trouble = _login_trouble(snapshot, guarded, host, target)
+    trouble = _login_trouble(snapshot, protected, host, target)
     impact = None
-    if has_foreign_login(guarded, host):
-        cause = f"its login {guarded.guards[host].guard.login}, which is outside the team, cannot answer"
-        impact = Impact(frozenset({snapshot.stack_name(guarded)}), summary, cause, _ASK_ADMIN)
+    if has_foreign_login(protected, host):
+        cause = (
+            f"its login {protected.protected_hosts[host].access_rules.login}, which is outside the team, cannot answer"
+        )
+        impact = Impact(frozenset({snapshot.stack_name(protected)}), summary, cause, _ASK_ADMIN)
         # A team's snapshot lacks that service, so a manager has looked at it.
         if snapshot.info.team and host not in snapshot.info.blocked_hosts:
             return None
@@ -67,25 +73,25 @@ def login_problem(snapshot: Snapshot, guarded: Service, host: str, target: Login
             trouble = cause, _ASK_ADMIN
     if trouble is None:
         return None
-    return replace(problem_of_service(snapshot, guarded, Finding(f"login/{host}", summary, *trouble)), impact=impact)
+    return replace(problem_of_service(snapshot, protected, Finding(f"login/{host}", summary, *trouble)), impact=impact)
 
 
 def _login_trouble(
-    snapshot: Snapshot, guarded: Service, host: str, target: LoginTarget | None
+    snapshot: Snapshot, protected: Service, host: str, target: LoginTarget | None
 ) -> tuple[str, str] | None:
     """Returns the cause and the advice."""
-    stored = guarded.guards[host]
-    subject = f"its login {stored.guard.login}"
-    if not may_decide_for(owner_key(target.service) if target else stored.login_owner, guarded):
+    stored = protected.protected_hosts[host]
+    subject = f"its login {stored.access_rules.login}"
+    if not may_decide_for(owner_key(target.service) if target else stored.login_owner, protected):
         return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
     if target is None:
         advice = f"Deploy the login service with that route. If it is in a new stack, then {REBIND_ADVICE}."
         return f"{subject} leads to no service", advice
     found = target.service
     if owner_key(found) != stored.login_owner:
-        cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the guard was set"
+        cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the rules were set"
         return cause, f"If that may decide who enters, {REBIND_ADVICE}."
-    if refusal := why_not_asked(host, guarded, target):
+    if refusal := why_not_asked(host, protected, target):
         cause, advice = refusal
         return cause, f"{advice[0].upper()}{advice[1:]}."
     return _task_trouble(snapshot, found)

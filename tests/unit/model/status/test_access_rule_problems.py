@@ -1,4 +1,4 @@
-"""What `find_problems` says about guards."""
+"""What `find_problems` says about access rules."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from orch_model.ingress.guards import owner_key
+from orch_model.ingress.access_rules import owner_key
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Service
 from support.status.snapshots import HOST, routed
 
 
-def guarded(login: str, owner: str = "") -> Snapshot:
+def protected(login: str, owner: str = "") -> Snapshot:
     snapshot = routed()
     service = snapshot.services["s"]
-    service.guards[HOST].guard.login = login
-    service.guards[HOST].login_owner = owner or owner_key(service)
+    service.protected_hosts[HOST].access_rules.login = login
+    service.protected_hosts[HOST].login_owner = owner or owner_key(service)
     return snapshot
 
 
@@ -28,14 +28,17 @@ def guarded(login: str, owner: str = "") -> Snapshot:
         (Service(team="evil"), "belongs to another team"),
         (Service(spec={"annotations": {"name": "other"}}), "now leads to service other"),
         (Service(stopped_since_unix_ms=1), "auth is stopped"),
-        (Service(guards={"auth.test": {"guard": {"allow": ["::/0"]}}}), "is behind the guard of another stack"),
+        (
+            Service(protected_hosts={"auth.test": {"access_rules": {"allow": ["::/0"]}}}),
+            "is behind the access rules of another stack",
+        ),
         (Service(spec={"endpoint": {"routes": [{"host": "*.test"}]}}), "has no route of its own"),
         (Service(), "auth has no running task"),
     ],
 )
 def test_a_login_that_cannot_answer_is_named(login: Service, cause: str) -> None:
     """Denied requests do not count for the service, so nothing else would report it."""
-    snapshot = guarded("auth.test/verify", "/service auth")
+    snapshot = protected("auth.test/verify", "/service auth")
     auth = Service(id="a", spec={"annotations": {"name": "auth"}, "endpoint": {"routes": [{"host": "auth.test"}]}})
     auth.MergeFrom(login)
     problems = find_problems(replace(snapshot, services={**snapshot.services, "a": auth}))
@@ -45,7 +48,7 @@ def test_a_login_that_cannot_answer_is_named(login: Service, cause: str) -> None
 
 def test_a_working_login_and_a_hidden_one_are_well() -> None:
     """A team cannot see the administrators' services."""
-    assert not find_problems(guarded(f"{HOST}/api/verify"))
-    snapshot = guarded("auth.test/verify", "/stack auth")
+    assert not find_problems(protected(f"{HOST}/api/verify"))
+    snapshot = protected("auth.test/verify", "/stack auth")
     snapshot.info.team = snapshot.services["s"].team = "shop"
     assert not find_problems(snapshot)

@@ -8,7 +8,7 @@ from base64 import b64encode
 from collections.abc import Collection
 from typing import Any
 
-from orch_proto.dispatcher_pb2 import AssignedGuard
+from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from support.agent.haproxy_harness import SHOP, Harness
 
 
@@ -19,13 +19,13 @@ def basic(credentials: str) -> dict[str, str]:
 ANN = basic("ann:example")
 
 
-def passwords(*lines: str, **rest: Any) -> AssignedGuard:
+def passwords(*lines: str, **rest: Any) -> AssignedAccessRules:
     digests = [hashlib.sha256(b"salt" + b64encode(line.encode())).digest() for line in lines]
-    return AssignedGuard(password_salt="salt", password_digests=digests, **rest)
+    return AssignedAccessRules(password_salt="salt", password_digests=digests, **rest)
 
 
-async def close_shop(harness: Harness, guard: AssignedGuard, tasks: Collection[str] = ("web",)) -> None:
-    await harness.assign("web", SHOP, tasks=tasks, guards={SHOP.host: guard}, route_owner="shop")
+async def close_shop(harness: Harness, rules: AssignedAccessRules, tasks: Collection[str] = ("web",)) -> None:
+    await harness.assign("web", SHOP, tasks=tasks, protected_hosts={SHOP.host: rules}, route_owner="shop")
 
 
 async def http2(harness: Harness, host: str, *options: str) -> tuple[int, bytes]:

@@ -1,4 +1,4 @@
-"""Warns where a later file or an extending service replaces guarded routes with open ones, without ``!override``."""
+"""Warns where a later file or an extending service replaces protected routes with open ones, without ``!override``."""
 
 from __future__ import annotations
 
@@ -17,47 +17,49 @@ _LABEL: Final = SETTINGS["routes"].label
 
 
 def merge_with_warnings(roots: list[MapNode], report: Report) -> MapNode:
-    """Like `merge_files`, with a warning for each service that loses its guards."""
+    """Like `merge_files`, with a warning for each service that loses its access rules."""
     merged = merge_files(roots[:1])
     for root in roots[1:]:
         before = MappingView(merged, "", report).view("services")
         merged = merge_files([merged, root])
         after = MappingView(merged, "", report).view("services")
         for name, service in MappingView(root, "", report).named("services"):
-            warn_of_replaced_guard(service, before.get(name), after.get(name))
+            warn_of_replaced_access_rules(service, before.get(name), after.get(name))
     return merged
 
 
-def warn_of_replaced_guard(service: MappingView, before: Node | None, after: Node | None) -> None:
+def warn_of_replaced_access_rules(service: MappingView, before: Node | None, after: Node | None) -> None:
     """Checks one definition of a service, given what it was merged into and the result."""
-    earlier = next(filter(None, _guard_marks(before)), None)
-    remaining = _guard_marks(after) if earlier else []
+    earlier = next(filter(None, _access_rule_marks(before)), None)
+    remaining = _access_rule_marks(after) if earlier else []
     if not remaining or any(remaining):
         return
-    what, why = "these routes have no guard", f"they replace a guarded one at {earlier}"
+    what, why = "these routes have no access rules", f"they replace a protected one at {earlier}"
     settings, deploy = service.view("x-orch"), service.view("deploy")
     if routes := settings.get("routes"):
         if not routes.tag:
-            settings.warn("routes", what, why, "repeat the guard here, or write `routes: !override` to leave them open")
+            settings.warn(
+                "routes", what, why, "repeat the access rules here, or write `routes: !override` to leave them open"
+            )
     elif (label := deploy.pair("labels", _LABEL)) and not label.tag:
-        advice = "repeat the guard here, or write `!override` before this value to leave them open"
+        advice = "repeat the access rules here, or write `!override` before this value to leave them open"
         service.report.warn(label.mark, deploy.where("labels"), what, why, advice)
 
 
-def _guard_marks(node: Node | None) -> list[Mark | None]:
-    """Returns for each route of a service where it has its guard, if it has one."""
+def _access_rule_marks(node: Node | None) -> list[Mark | None]:
+    """Returns for each route of a service where its access rules are, if it has any."""
     service = MappingView(node, "", Report())  # mistakes are reported when the service is read
     settings = service.view("x-orch")
     if settings.has("routes"):
-        return [route.mark if _has_guard(route) else None for route, _ in settings.items("routes")]
+        return [route.mark if _has_access_rules(route) else None for route, _ in settings.items("routes")]
     label = service.view("deploy").pair("labels", _LABEL)
     if isinstance(label, ScalarNode):
         with suppress(ValueError):
             routes = parse_routes(label.text.removeprefix(f"{_LABEL}="))
-            return [label.mark if route.HasField("guard") else None for route in routes]
+            return [label.mark if route.HasField("access_rules") else None for route in routes]
     return []
 
 
-def _has_guard(route: Node) -> bool:
+def _has_access_rules(route: Node) -> bool:
     keys = route.entries if isinstance(route, MapNode) else {}
     return any(option.closes_host and name in keys for name, option in ROUTE_OPTIONS.items())

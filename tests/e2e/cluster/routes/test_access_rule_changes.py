@@ -1,4 +1,4 @@
-"""A guarded host is closed at every moment of its life. test_upgrade.py adds a node of the last release."""
+"""A protected host is closed at every moment of its life. test_upgrade.py adds a node of the last release."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from orch_proto import defaults
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED
-from support.agent.guard_harness import basic
+from support.agent.access_harness import basic
 from support.cluster.playground_driver import Playground, Result, unique_subnet, wait_for
 from support.cluster.route_lab import Lab, route_lab, service
 from support.cluster.shared_playgrounds import build_test_image, running_playground
@@ -28,12 +28,12 @@ HOST = "closed.example.com"
 @pytest.mark.guarantee("access rules fail closed")
 @pytest.mark.slow
 def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
-    """Not during the first deploy, a change of guard, a rollback, a reload, a killed proxy or a removal."""
+    """Not during the first deploy, a change of access rules, a rollback, a reload, a killed proxy or a removal."""
     playground = lab.playground
     sites = [Site(HOST, str(node.address), lab.pebble.root) for node in playground.nodes]
 
-    def deploy(password: str, **guard: object) -> None:
-        services = {"web": service({"host": HOST, **guard}), "api": service(f"{HOST}/api")}
+    def deploy(password: str, **rules: object) -> None:
+        services = {"web": service({"host": HOST, **rules}), "api": service(f"{HOST}/api")}
         secrets = {"users": {"file": playground.file(f"ann:{password}\n")}}
         playground.deploy("closed", json.dumps({"services": services, "secrets": secrets}), limit_s=150)
 
@@ -50,7 +50,7 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         assert statuses("first") == {200}
         deploy("second", passwords="users")
         assert (statuses("first"), statuses("second")) == ({401}, {200})
-        assert "keeps its latest guard" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
+        assert "keeps its latest access rules" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
         assert (statuses("first"), statuses("second")) == ({401}, {200})
         assert {task.id for task in playground.running()} == tasks
 
@@ -66,7 +66,7 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         wait_for(lambda: lab.haproxies(2) and killed.isdisjoint(lab.haproxies(2)), "a new HAProxy", 60)
         knocks.wait_for(401)
 
-        assert "keeps its guard" in playground.orch("service", "rm", "closed_web").stderr
+        assert "keeps its access rules" in playground.orch("service", "rm", "closed_web").stderr
         knocks.wait_for(401)
         wait_for(lambda: statuses("second") == {200}, "the remaining path")
         playground.orch("stack", "rm", "closed")
@@ -74,9 +74,9 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
 
 
 @pytest.mark.long
-def test_guards_outlast_dockers_commands_and_a_restore(tmp_path: Path, busybox: str) -> None:
-    """An open wildcard would serve the host at any moment at which it had no guarded route."""
-    playground = Playground(f"guards-{os.getpid()}", unique_subnet(5), tmp_path, managers=1, workers=0)
+def test_access_rules_outlast_dockers_commands_and_a_restore(tmp_path: Path, busybox: str) -> None:
+    """An open wildcard would serve the host at any moment at which it had no protected route."""
+    playground = Playground(f"access-{os.getpid()}", unique_subnet(5), tmp_path, managers=1, workers=0)
     docker, host, backup = DockerCli(playground), "admin.shop.localhost", str(tmp_path / "backup")
 
     def deploy(version: int, options: str | None) -> Result:
@@ -105,23 +105,23 @@ def test_guards_outlast_dockers_commands_and_a_restore(tmp_path: Path, busybox: 
                 docker("secret", "create", word, "-", stdin=f"ann:{word}")
             deploy(1, ",passwords=first")
             site = Site(host, str(playground.node.address), lab.local_root())
-            wait_for(lambda: admitted() == {"first"}, "the guard")
+            wait_for(lambda: admitted() == {"first"}, "the access rules")
             with knocking([site]) as knocks:
                 for command in (("rollback",), ("update", "--rollback")):
                     deploy(2, ",passwords=second")
                     docker("service", *command, "--detach", "shop_admin")
                     wait_for(has_succeeded, "the rollback", 60)
                     result = docker("service", "update", "--detach", "--label-add", f"by={command[0]}", "shop_admin")
-                    assert "another guard than the label" in result.stderr
+                    assert "other access rules than the label" in result.stderr
                     wait_for(lambda: admitted() == {"second"}, "the present password")
                 deploy(2, None)
-                assert "keeps its guard" in lab.deploy("shop", web=service("*.shop.localhost")).stderr
+                assert "keeps its access rules" in lab.deploy("shop", web=service("*.shop.localhost")).stderr
                 assert admitted() == {"second"}
                 assert site.serial() == replace(site, host="ann.shop.localhost").serial()
                 assert host in playground.orch("route", "ls").stdout
                 for words in (("backup", backup), ("leave", "--force"), ("restore", backup)):
                     playground.orch("cluster", *words)
-                wait_for(lambda: admitted() == {"second"}, "the restored guard", 90)
+                wait_for(lambda: admitted() == {"second"}, "the restored access rules", 90)
                 knocks.wait_for(401)
             lab.deploy("shop", web=service("*.shop.localhost", host))
             assert status_of(site) == 200

@@ -1,4 +1,4 @@
-"""Reads the guards in force, and finds who answers their logins. See docs/decisions/0103-guards.md."""
+"""Reads the access rules in force, and finds who answers their logins. See docs/decisions/0103-access-rules.md."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 from orch_model.ingress.entrances import served_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
-from orch_proto.dispatcher_pb2 import AssignedGuard
+from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_proto.objects_pb2 import Service
-from orch_proto.types_pb2 import Guard, Route
+from orch_proto.types_pb2 import AccessRules, Route
 
 #: How a user lets another owner answer a login.
 REBIND_ADVICE: Final = "repeat `orch deploy` for this service, or change its login, for example by adding ?v=2"
@@ -41,15 +41,15 @@ def may_decide_for(login_owner: str, service: Service) -> bool:
     return not team or team == service.team  # the administrators have none
 
 
-def login_host(guard: Guard) -> str:
-    """Returns the host in a guard's login, or an empty string."""
-    return guard.login.partition("/")[0]
+def login_host(rules: AccessRules) -> str:
+    """Returns the host that the rules' login names, or an empty string."""
+    return rules.login.partition("/")[0]
 
 
-def with_covered_hosts(service: Service, routes: list[Route]) -> list[Route]:
-    """Returns some routes of a service, followed by a copy of each wildcard route for each host that it covers."""
+def with_wildcard_served_hosts(service: Service, routes: list[Route]) -> list[Route]:
+    """Returns some routes of a service, followed by a copy of each wildcard route per protected host it serves."""
     copies = []
-    for host in service.covered_hosts:
+    for host in service.wildcard_served_hosts:
         wildcard = wildcard_of(host)
         for route in routes:
             if route.host == wildcard:
@@ -60,32 +60,32 @@ def with_covered_hosts(service: Service, routes: list[Route]) -> list[Route]:
 
 def assigned_routes(service: Service) -> list[Route]:
     """Returns the routes that the proxy has for a service."""
-    return with_covered_hosts(service, served_routes(service))
+    return with_wildcard_served_hosts(service, served_routes(service))
 
 
-def guarded_names(service: Service) -> set[str]:
-    """Returns a service's guarded hosts and the wildcards that could serve them. Only ingress nodes get these.
+def protected_names(service: Service) -> set[str]:
+    """Returns a service's protected hosts and the wildcards that could serve them. Only ingress nodes get these.
 
-    With a login, all its hosts count, because a node needs the guards to remove a forged identity from requests.
+    With a login, all its hosts count, because a node needs the access rules to remove a forged identity from requests.
     """
     if service.pending_delete:
         return set()
-    hosts = set(service.guards)
-    if any(each.guard.login for each in service.guards.values()):
+    hosts = set(service.protected_hosts)
+    if any(each.access_rules.login for each in service.protected_hosts.values()):
         hosts.update(route.host for route in served_routes(service))
     return {*hosts, *map(wildcard_of, hosts)}
 
 
-def assigned_guards(service: Service) -> dict[str, AssignedGuard]:
-    """Returns the guards of the hosts that a service serves as nodes get them, but without the digests."""
+def assigned_access_rules(service: Service) -> dict[str, AssignedAccessRules]:
+    """Returns the access rules of the hosts that a service serves as nodes get them, but without the digests."""
     assigned = {}
-    for host in {route.host for route in assigned_routes(service) if route.host in service.guards}:
-        stored = service.guards[host]
-        guard = stored.guard
-        assigned[host] = AssignedGuard(allow=guard.allow, login=guard.login, public=guard.public)
-        if guard.passwords or guard.passwords_id:
+    for host in {route.host for route in assigned_routes(service) if route.host in service.protected_hosts}:
+        stored = service.protected_hosts[host]
+        rules = stored.access_rules
+        assigned[host] = AssignedAccessRules(allow=rules.allow, login=rules.login, public=rules.public)
+        if rules.passwords or rules.passwords_id:
             # An ID is random and its content never changes, so the salt also tells which passwords a node has.
-            assigned[host].password_salt = hashlib.sha256(guard.passwords_id.encode()).hexdigest()[:_SALT_LENGTH]
+            assigned[host].password_salt = hashlib.sha256(rules.passwords_id.encode()).hexdigest()[:_SALT_LENGTH]
         if may_decide_for(stored.login_owner, service):  # one of them may have changed its team
             assigned[host].login_owner = stored.login_owner
             assigned[host].login_route_path = stored.login_route_path

@@ -1,4 +1,4 @@
-"""Valid values of a guard. Clients bring them into normal form; managers and nodes accept only that form."""
+"""Valid values of access rules. Clients bring them into normal form; managers and nodes accept only that form."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from orch_model.ingress.parsing import parse_host, parse_path
 from orch_model.ingress.syntax import is_valid_path, is_wildcard
 from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS
-from orch_proto.types_pb2 import Guard
+from orch_proto.types_pb2 import AccessRules
 
 #: Narrower than `ipaddress`, which also reads masks, and zones with any characters.
 _RANGE: Final = re.compile(r"[0-9A-Fa-f:.]+(/[0-9]{1,3})?")
@@ -38,12 +38,12 @@ def parse_range(text: str) -> str:
 
 
 def parse_public_path(text: str) -> str:
-    """Returns a path that needs no guard. Raises ValueError if it is not valid."""
+    """Returns a path that is exempt from the access rules. Raises ValueError if it is not valid."""
     if text.lower() in TRUE_WORDS | FALSE_WORDS:
-        raise ValueError("it lists the paths that need no guard, such as /hooks")
+        raise ValueError("it lists the paths that are exempt from the access rules, such as /hooks")
     path = parse_path(text)
     if not path:
-        raise ValueError("it would open the whole host: write a path such as /hooks, or remove the guard")
+        raise ValueError("it would open the whole host: write a path such as /hooks, or remove the access rules")
     return path
 
 
@@ -73,15 +73,15 @@ def is_valid_login(text: str) -> bool:
     return not any(_value_problems("login", [text], parse_login))
 
 
-def guard_problems(guard: Guard) -> Iterator[str]:
-    """Yields what is wrong with a declared guard. Each text follows the name of its route."""
-    if not (guard.allow or guard.passwords or guard.passwords_id or guard.login):
-        found = "has public but no guard" if guard.public else "has an empty guard"
+def access_rule_problems(rules: AccessRules) -> Iterator[str]:
+    """Yields what is wrong with declared access rules. Each text follows the name of their route."""
+    if not (rules.allow or rules.passwords or rules.passwords_id or rules.login):
+        found = "has public but no access rules" if rules.public else "has empty access rules"
         yield f"{found}, so all of it is open: add allow, passwords or login"
-    yield from _value_problems("allow", guard.allow, parse_range)
-    yield from _value_problems("public", guard.public, parse_public_path)
-    if guard.login:
-        yield from _value_problems("login", [guard.login], parse_login)
+    yield from _value_problems("allow", rules.allow, parse_range)
+    yield from _value_problems("public", rules.public, parse_public_path)
+    if rules.login:
+        yield from _value_problems("login", [rules.login], parse_login)
 
 
 def _value_problems(key: str, values: Iterable[str], parse: Callable[[str], str]) -> Iterator[str]:
