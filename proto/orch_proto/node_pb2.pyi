@@ -1801,7 +1801,7 @@ class PortsTryCall(_message.Message):
 Global___PortsTryCall: _TypeAlias = PortsTryCall  # noqa: Y015
 
 @_typing.final
-class PortTrial(_message.Message):
+class PortProbe(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PORT_FIELD_NUMBER: _builtins.int
@@ -1826,23 +1826,23 @@ class PortTrial(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PortTrial: _TypeAlias = PortTrial  # noqa: Y015
+Global___PortProbe: _TypeAlias = PortProbe  # noqa: Y015
 
 @_typing.final
 class PortsTryResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    TRIALS_FIELD_NUMBER: _builtins.int
+    PROBES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def trials(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortTrial]: ...
+    def probes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortProbe]: ...
     def __init__(
         self,
         *,
-        trials: _abc.Iterable[Global___PortTrial] | None = ...,
+        probes: _abc.Iterable[Global___PortProbe] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["trials", b"trials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["probes", b"probes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

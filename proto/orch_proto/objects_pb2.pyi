@@ -246,7 +246,7 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     CAUSE_OVERDUE: _Cause.ValueType  # 6
     """A task has missed the progress deadline."""
     CAUSE_FAILING_REQUESTS: _Cause.ValueType  # 7
-    """The new version fails clearly more requests than the stable one. Trial.figures has the counts."""
+    """The new version fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
 
 class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
     """Why a change to a service has failed, or what holds it up."""
@@ -264,7 +264,7 @@ CAUSE_NOT_RESTARTED: Cause.ValueType  # 5
 CAUSE_OVERDUE: Cause.ValueType  # 6
 """A task has missed the progress deadline."""
 CAUSE_FAILING_REQUESTS: Cause.ValueType  # 7
-"""The new version fails clearly more requests than the stable one. Trial.figures has the counts."""
+"""The new version fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
 Global___Cause: _TypeAlias = Cause  # noqa: Y015
 
 class _CertificateSource:
@@ -1287,7 +1287,7 @@ class Service(_message.Message):
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
     ROLLOUT_PHASE_FIELD_NUMBER: _builtins.int
-    TRIAL_FIELD_NUMBER: _builtins.int
+    EVALUATION_FIELD_NUMBER: _builtins.int
     SCALED_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -1369,7 +1369,7 @@ class Service(_message.Message):
         """What keeps the latest revision, or a job's run, from starting. A dependency that fails later sets nothing."""
 
     @_builtins.property
-    def trial(self) -> Global___Trial: ...
+    def evaluation(self) -> Global___RolloutEvaluation: ...
     @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
         """The certificates for the hosts of its routes, sorted by host. A new host is missing until the issuer has seen it."""
@@ -1417,7 +1417,7 @@ class Service(_message.Message):
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
         rollout_phase: Global___RolloutPhase.ValueType = ...,
-        trial: Global___Trial | None = ...,
+        evaluation: Global___RolloutEvaluation | None = ...,
         scaled: _builtins.bool = ...,
         certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
         idle_since_unix_ms: _builtins.int = ...,
@@ -1433,9 +1433,9 @@ class Service(_message.Message):
         wildcard_served_hosts: _abc.Iterable[_builtins.str] | None = ...,
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "evaluation", b"evaluation", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2050,7 +2050,7 @@ class EarlierRuns(_message.Message):
 Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
 
 @_typing.final
-class Trial(_message.Message):
+class RolloutEvaluation(_message.Message):
     """How the leader judges the latest change to a service. The result is `Service.rollout_phase`."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2097,7 +2097,7 @@ class Trial(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Trial: _TypeAlias = Trial  # noqa: Y015
+Global___RolloutEvaluation: _TypeAlias = RolloutEvaluation  # noqa: Y015
 
 @_typing.final
 class RequestFigures(_message.Message):

@@ -33,7 +33,7 @@ def addresses_at(host_ip: str) -> list[str]:
         return []
 
 
-async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> list[calls.PortTrial]:
+async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> list[calls.PortProbe]:
     """Tests whether ports can be published.
 
     Args:
@@ -56,7 +56,7 @@ async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> l
     ]
     response = await network.call(protocol.OP_PORTS_TRY, {"ports": keys}, retry=True)
     return [
-        calls.PortTrial(port=port, holder=holder, lacks_address=lacks)
+        calls.PortProbe(port=port, holder=holder, lacks_address=lacks)
         for (port, _), holder, lacks in zip(candidates, response["holders"], response["lacks_address"], strict=True)
     ]
 

@@ -86,8 +86,8 @@ class NodeCallHandler:
             case "routes_served":
                 result.routes_served = self.ingress.serves(call.routes_served)
             case "ports_try":
-                trials = await try_ports(self.network, call.ports_try.ports)
-                result.ports_try.CopyFrom(calls.PortsTryResult(trials=trials))
+                probes = await try_ports(self.network, call.ports_try.ports)
+                result.ports_try.CopyFrom(calls.PortsTryResult(probes=probes))
             case kind:
                 if kind in CALLS_AFTER_REMOVALS:
                     await self.containers.wait_for_removals()

@@ -105,12 +105,12 @@ class TaskNetworks:
         """Fails the task if another program on this node uses one of its host-mode ports."""
         ports = [port for port in task.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
         try:
-            trials = await try_ports(self._network, ports)
+            probes = await try_ports(self._network, ports)
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
-        for trial in trials:
-            if trial.holder and not trial.lacks_address:
-                reason = f"port {describe(trial.port)} on this node is in use by {trial.holder}"
+        for probe in probes:
+            if probe.holder and not probe.lacks_address:
+                reason = f"port {describe(probe.port)} on this node is in use by {probe.holder}"
                 raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
 
     def detach(self, task: objects.Task) -> None:

@@ -21,7 +21,7 @@ from orch_model.services.rollout_status import (
     last_exit,
     may_be_one_shot,
     monitor_period_ms,
-    start_trial,
+    start_evaluation,
 )
 from orch_model.services.task_counts import is_stopping
 from orch_model.services.vacancies import is_current
@@ -113,15 +113,16 @@ class RolloutStatusReader:
 
     def _rollout_status(self, evidence: Evidence) -> RolloutStatus:
         service = evidence.service
-        if service.rollout_phase not in _WORKED and not is_standalone(service):  # a container has no trial
-            return RolloutStatus(service.rollout_phase, service.trial.cause, service.trial.task_id)
-        # The trial is over, but a drain or a later wait asks whether the service works now. The same rules answer that.
+        if service.rollout_phase not in _WORKED and not is_standalone(service):  # a container has no evaluation
+            return RolloutStatus(service.rollout_phase, service.evaluation.cause, service.evaluation.task_id)
+        # The evaluation is over, but a drain or a later wait asks whether the service works now.
+        # The same rules answer that.
         service = copy.deepcopy(service)
-        if service.trial.since_unix_ms < self._since_unix_ms:
-            start_trial(service, self._since_unix_ms)
+        if service.evaluation.since_unix_ms < self._since_unix_ms:
+            start_evaluation(service, self._since_unix_ms)
         service.ClearField("rollout_phase")
         status = judge(replace(evidence, service=service))
-        # Only a trial has a progress deadline. A drain may take longer than that to stop the old task.
+        # Only an evaluation has a progress deadline. A drain may take longer than that to stop the old task.
         return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS) if status.cause == objects.CAUSE_OVERDUE else status
 
     def _with_crashes(self, progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:

@@ -31,7 +31,7 @@ def promotion_refusal(service: Service) -> str:
         return request_failure(service)
     if is_paused_by_failure(service):
         return service.update_status.message
-    if service.trial.cause == CAUSE_UNPLACED:
+    if service.evaluation.cause == CAUSE_UNPLACED:
         return "no node can run its canary"
     return "a canary has failed" if service.rollout_phase == ROLLOUT_PHASE_FAILED else ""
 

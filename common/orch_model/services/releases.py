@@ -30,7 +30,7 @@ ROLLBACK_STATES: Final = (
 #: The fields of a service in which the leader keeps its own records. A change to them is not an update.
 RECORD_FIELDS: Final = (
     "rollout_phase",
-    "trial",
+    "evaluation",
     "stable_revision",
     "previous",
     "has_completed",
@@ -90,14 +90,14 @@ def endpoint_mode(service: Service) -> EndpointMode.ValueType:
 
 def fails_requests(service: Service) -> bool:
     """Returns whether the leader has failed the current version for its answers to requests."""
-    return service.trial.cause == CAUSE_FAILING_REQUESTS
+    return service.evaluation.cause == CAUSE_FAILING_REQUESTS
 
 
 def request_failure(service: Service) -> str:
     """Describes the requests that have failed the last update, also after its rollback. Empty if there are none."""
-    if not service.trial.HasField("figures"):
+    if not service.evaluation.HasField("figures"):
         return ""
-    figures = service.trial.figures
+    figures = service.evaluation.figures
     return (
         f"the new version failed {figures.errors} of {figures.requests} requests, "
         f"and the stable version {figures.stable_errors} of {figures.stable_requests}"

@@ -1,7 +1,9 @@
 """The rules that say whether a change to a service has worked. No I/O.
 
-A change puts its service on trial. It succeeds once every slot has a task that has lasted, or has finished its work.
-One crash does not fail it: many programs exit until their database is up, and rely on being restarted.
+A change starts an evaluation of its service. The change succeeds once every slot has a task that has lasted, or has
+finished its work.
+
+One crash does not fail a change: many programs exit until their database is up, and rely on being restarted.
 See docs/decisions/0096-one-judge.md.
 """
 
@@ -86,26 +88,26 @@ class _Unproven:
     due_at_ms: int = 0
 
 
-def start_trial(service: Service, now_ms: int) -> None:
+def start_evaluation(service: Service, now_ms: int) -> None:
     """Resets a service's rollout status, so that the service is judged again. Earlier crashes do not count."""
     service.ClearField("rollout_phase")
-    trial = objects.Trial(since_unix_ms=now_ms)
-    if service.trial.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
+    evaluation = objects.RolloutEvaluation(since_unix_ms=now_ms)
+    if service.evaluation.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
         # The giver may be gone by now, and there is nothing else to compare the requests with.
-        trial.giver_id = service.trial.giver_id
-        trial.baseline_requests = service.trial.baseline_requests
-        trial.baseline_errors = service.trial.baseline_errors
-    service.trial.CopyFrom(trial)
+        evaluation.giver_id = service.evaluation.giver_id
+        evaluation.baseline_requests = service.evaluation.baseline_requests
+        evaluation.baseline_errors = service.evaluation.baseline_errors
+    service.evaluation.CopyFrom(evaluation)
 
 
-def start_trial_of_count(service: Service, now_ms: int) -> None:
-    """Works like `start_trial` for another number of replicas, which does not undo what requests have shown."""
+def start_evaluation_after_scaling(service: Service, now_ms: int) -> None:
+    """Works like `start_evaluation` for another number of replicas, which does not undo what requests have shown."""
     if fails_requests(service):
         return
-    figures = deepcopy(service.trial.figures)
-    start_trial(service, now_ms)
+    figures = deepcopy(service.evaluation.figures)
+    start_evaluation(service, now_ms)
     if figures.requests:
-        service.trial.figures.CopyFrom(figures)
+        service.evaluation.figures.CopyFrom(figures)
 
 
 def is_judged_by_requests(service: Service) -> bool:
@@ -115,7 +117,7 @@ def is_judged_by_requests(service: Service) -> bool:
 
 
 def judge(evidence: Evidence) -> RolloutStatus:
-    """Returns a service's rollout status. A failure stands until the service works, or a new trial starts."""
+    """Returns a service's rollout status. A failure stands until the service works, or a new evaluation starts."""
     service = evidence.service
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
@@ -124,10 +126,10 @@ def judge(evidence: Evidence) -> RolloutStatus:
         return RolloutStatus(objects.ROLLOUT_PHASE_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return RolloutStatus(
-            objects.ROLLOUT_PHASE_PAUSED, service.trial.cause if fails_requests(service) else objects.CAUSE_NONE
+            objects.ROLLOUT_PHASE_PAUSED, service.evaluation.cause if fails_requests(service) else objects.CAUSE_NONE
         )
     if fails_requests(service):  # healthy tasks do not disprove that
-        return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, service.trial.cause)
+        return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, service.evaluation.cause)
     if is_waiting(service) or desired is None:
         return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
     return _judge_slots(evidence, desired)
@@ -145,7 +147,7 @@ def _judge_slots(evidence: Evidence, desired: int) -> RolloutStatus:
         if awaits_promotion(service) and not unproven:
             return RolloutStatus(objects.ROLLOUT_PHASE_CANARY)
     elif proven >= desired:
-        is_compared_with_giver = service.trial.giver_id and not failed
+        is_compared_with_giver = service.evaluation.giver_id and not failed
         if is_judged_by_requests(service) or is_compared_with_giver:  # its answers can still fail it
             return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
@@ -164,7 +166,7 @@ def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutSta
     if worst.cause in _FAILURES:
         return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, worst.cause, worst.task_id, review_at_ms)
     if service.rollout_phase == objects.ROLLOUT_PHASE_FAILED:
-        return RolloutStatus(service.rollout_phase, service.trial.cause, service.trial.task_id, review_at_ms)
+        return RolloutStatus(service.rollout_phase, service.evaluation.cause, service.evaluation.task_id, review_at_ms)
     has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
     was_good = has_worked or service.rollout_phase == objects.ROLLOUT_PHASE_CANARY
     if was_good and worst.cause != objects.CAUSE_RESTARTING:
@@ -177,8 +179,8 @@ def _tolerates(service: Service, failed: int, desired: int) -> bool:
     """Returns whether an update succeeds despite its failed slots (Compose: ``max_failure_ratio``)."""
     if not service.update_status.state or has_canary(service) or failed >= desired:
         return False
-    if 0 < service.update_status.completed_at_unix_ms < service.trial.since_unix_ms:
-        return False  # this trial is of a later change, such as another replica count
+    if 0 < service.update_status.completed_at_unix_ms < service.evaluation.since_unix_ms:
+        return False  # this evaluation is of a later change, such as another replica count
     return failed / desired <= effective_config(service).max_failure_ratio
 
 
@@ -203,7 +205,7 @@ def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
     """Returns whether a task is healthy, or has run for the monitor period. After a crash, only the period counts."""
     if not _is_up(task):
         return False
-    follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.trial.since_unix_ms
+    follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.evaluation.since_unix_ms
     if task.status.health.state == types.HEALTH_STATE_HEALTHY and not follows_crash and not _is_watched_longer(service):
         return True
     return now_ms >= task.running_since_unix_ms + monitor_period_ms(service)
@@ -279,7 +281,7 @@ def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unp
         cause, task_id = objects.CAUSE_UNPLACED, task.id
     if lasts_at_ms:
         return _Unproven(cause, task_id, lasts_at_ms)
-    since_ms = max(task.meta.created_at_unix_ms or now_ms, service.trial.since_unix_ms)
+    since_ms = max(task.meta.created_at_unix_ms or now_ms, service.evaluation.since_unix_ms)
     due_at_ms = since_ms + progress_deadline_ms(effective_config(service))
     if now_ms >= due_at_ms:
         return _Unproven(objects.CAUSE_OVERDUE, task.id)
@@ -295,17 +297,17 @@ def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
 def _is_crash_loop(replacement: Task, evidence: Evidence) -> bool:
     """Returns whether a restarted task is no longer worth waiting for. It was created when its predecessor crashed."""
     service = evidence.service
-    trial = service.trial
+    evaluation = service.evaluation
     crashed_ms = replacement.meta.created_at_unix_ms or evidence.now_ms
-    is_earlier = crashed_ms <= trial.since_unix_ms
-    is_excused = crashed_ms <= trial.excused_until_unix_ms
+    is_earlier = crashed_ms <= evaluation.since_unix_ms
+    is_excused = crashed_ms <= evaluation.excused_until_unix_ms
     free_restarts = defaults.RESTART_BACKOFF_FREE if is_job(service) else 1
     if replacement.restart_count > free_restarts and not (is_earlier or is_excused):
         return True
     if replacement.desired_state >= types.TASK_STATE_RUNNING or service.update_status.state in ROLLING:
         return False  # it has no delay left, or the update's failure action decides
     longest_ms = defaults.DEPLOY_STARTUP_WAIT_MS if is_excused else defaults.DEPLOY_RESTART_WAIT_MS
-    return replacement.not_before_unix_ms - max(crashed_ms, trial.since_unix_ms) > longest_ms
+    return replacement.not_before_unix_ms - max(crashed_ms, evaluation.since_unix_ms) > longest_ms
 
 
 def _job_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:

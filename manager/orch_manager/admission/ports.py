@@ -177,7 +177,7 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
                 raise FailedPrecondition(what, reason, "publish another port, or stop that program")
             if is_ingress:
                 warnings.append(f"{reason}; it is not published there until that program stops")
-        if responses and all(answer.result.ports_try.trials[number].lacks_address for answer in responses):
+        if responses and all(answer.result.ports_try.probes[number].lacks_address for answer in responses):
             warnings.append(
                 f"service {service}: no node has {port.host_ip}, the address that port {name} is published on"
             )
@@ -187,7 +187,7 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
 async def try_ports(calls: NodeCallClient, nodes: Sequence[Node], ports: Sequence[PortConfig]) -> list[NodeResponse]:
     """Returns the answers of the nodes that have tried all ports."""
     responses = await calls.call_all(nodes, NodeCall(ports_try=PortsTryCall(ports=ports)))
-    return [answer for answer in responses if len(answer.result.ports_try.trials) == len(ports)]
+    return [answer for answer in responses if len(answer.result.ports_try.probes) == len(ports)]
 
 
 def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Iterable[Node]) -> bool:
@@ -195,20 +195,20 @@ def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Itera
 
     A worker speaks only for itself. Otherwise a compromised one could refuse every port for the whole cluster.
     """
-    trials = {answer.node_id: answer.result.ports_try.trials[number] for answer in answers}
-    if trials and all(trial.holder for trial in trials.values()):
+    probes = {answer.node_id: answer.result.ports_try.probes[number] for answer in answers}
+    if probes and all(probe.holder for probe in probes.values()):
         return True
     # An address that no node has may arrive at any of them.
-    concerned = {node_id: trial for node_id, trial in trials.items() if not trial.lacks_address} or trials
+    concerned = {node_id: probe for node_id, probe in probes.items() if not probe.lacks_address} or probes
     managers = {node.id for node in needed_on if node.role == NODE_ROLE_MANAGER}
-    return any(trial.holder for node_id, trial in concerned.items() if node_id in managers)
+    return any(probe.holder for node_id, probe in concerned.items() if node_id in managers)
 
 
 def describe_programs(answers: Sequence[NodeResponse], number: int) -> str:
     """Describes the programs that have a port, if any."""
     holders = [
-        f"{trial.holder[:_HOLDER_LENGTH]} on node {answer.node_hostname}"
+        f"{probe.holder[:_HOLDER_LENGTH]} on node {answer.node_hostname}"
         for answer in answers
-        if (trial := answer.result.ports_try.trials[number]).holder
+        if (probe := answer.result.ports_try.probes[number]).holder
     ]
     return first_few(holders, 3)

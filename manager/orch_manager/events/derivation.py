@@ -306,7 +306,7 @@ def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
 def _failure_of(service: Service) -> str:
     if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
         return _cause_in_message(service.update_status)
-    return _FAILURES.get(service.trial.cause) or request_failure(service)
+    return _FAILURES.get(service.evaluation.cause) or request_failure(service)
 
 
 def _cause_in_message(status: types.UpdateStatus) -> str:

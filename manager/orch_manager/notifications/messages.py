@@ -60,7 +60,7 @@ def messages_for(decision: Decision, cluster: Cluster, now_ms: int) -> list[Noti
     return messages
 
 
-def trial_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
+def sample_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
     """Returns the message of `orch notify test`."""
     lines = [f"This is a test by {author}. You get a message here when a problem appears, and when it clears."]
     return _message(cluster, "test message", lines, "info", now_ms)

@@ -15,7 +15,7 @@ from orch_manager.notifications.audiences import decide_for_all
 from orch_manager.notifications.decisions import Timers
 from orch_manager.notifications.delivery import run_sender
 from orch_manager.notifications.finder import ProblemFinder
-from orch_manager.notifications.messages import marked_as_restored, trial_message
+from orch_manager.notifications.messages import marked_as_restored, sample_message
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
@@ -79,7 +79,7 @@ class Notifier:
 
     async def test(self, destination: Destination, author: str) -> None:
         """Sends a test message or a heartbeat now, and records the result."""
-        await self._attempt(destination, trial_message(self._store.all(Cluster)[0], author, self._clock.unix_ms()))
+        await self._attempt(destination, sample_message(self._store.all(Cluster)[0], author, self._clock.unix_ms()))
 
     async def _serve(self) -> None:
         """Returns when the last destination has been removed."""

@@ -64,7 +64,7 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
         return has_failed, has_crashed, is_first, is_unfinished, not is_waiting(service)
 
     service = max(filter(is_in_release, reader.find(Service, stack_id=stack.id)), key=blame, default=Service())
-    task = last_crash(service) or reader.get(Task, service.trial.task_id) or Task()
+    task = last_crash(service) or reader.get(Task, service.evaluation.task_id) or Task()
     if is_stopped(service):
         reason = service.update_status.message
     elif service.rollout_phase in UNSUCCESSFUL:

@@ -17,7 +17,7 @@ from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import UNFINISHED, is_paused_by_failure
 from orch_model.services.revisions import has_fallback, is_waiting
-from orch_model.services.rollout_status import start_trial, start_trial_of_count
+from orch_model.services.rollout_status import start_evaluation, start_evaluation_after_scaling
 from orch_proto.objects_pb2 import JobStatus, Service
 from orch_proto.options_pb2 import EFFECT_MOVES
 from orch_proto.specs_pb2 import ServiceSpec
@@ -65,7 +65,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
 def with_new_run(job: Service, now_ms: int, *, accepts_stable: bool = False) -> Service:
     """Returns a copy of a job without a schedule that runs again from the start. `accepts_stable` is that of `Wait`."""
     edited = copy_of(job)
-    start_trial(edited, now_ms)
+    start_evaluation(edited, now_ms)
     edited.spec_version += 1
     edited.is_skipped = False
     edited.ClearField("global_nodes")
@@ -88,7 +88,7 @@ def _with_changed_job(edited: Service, job: Service, now_ms: int) -> Service:
         edited.job_status.CopyFrom(JobStatus(iteration=job.job_status.iteration))
         edited.job_status.last_execution_unix_ms = job.job_status.last_execution_unix_ms
     elif has_fallback(edited):
-        start_trial(edited, now_ms)
+        start_evaluation(edited, now_ms)
         start_waiting(edited, now_ms)
     elif is_waiting(edited):
         start_waiting(edited, now_ms)  # the dependencies may have changed
@@ -115,9 +115,9 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
     """Starts, resumes, promotes or forgets the rollout, as the change from `service` to `edited` requires."""
     old, new = service.spec, edited.spec
     if new.mode != old.mode:
-        start_trial_of_count(edited, now_ms)
+        start_evaluation_after_scaling(edited, now_ms)
     if effects.needs_new_tasks(old, new) or EFFECT_MOVES in effects.lasting_effects(old, new):
-        start_trial(edited, now_ms)
+        start_evaluation(edited, now_ms)
         status = UpdateStatus(
             state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
         )
@@ -189,7 +189,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
         edited.spec.mode.replicated.replicas = replicas
         edited.scaled = True
         edited.is_skipped = False
-        start_trial_of_count(edited, now_ms)
+        start_evaluation_after_scaling(edited, now_ms)
         if edited.HasField("previous"):
             edited.previous.spec.mode.CopyFrom(edited.spec.mode)
     return edited

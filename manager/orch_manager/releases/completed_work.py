@@ -13,7 +13,7 @@ from orch_model.services.modes import JOB_MODES, desired_tasks
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import release_has_run
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
-from orch_model.services.rollout_status import may_be_one_shot, start_trial
+from orch_model.services.rollout_status import may_be_one_shot, start_evaluation
 from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack, StackRelease, Task
@@ -81,7 +81,7 @@ def skip_run(service: Service, now_ms: int) -> None:
     service.is_skipped = service.has_completed = True
     service.stable_revision = service.revision
     service.ClearField("wait")
-    start_trial(service, now_ms)
+    start_evaluation(service, now_ms)
 
 
 def _is_same_work(one: ServiceSpec, other: ServiceSpec) -> bool:

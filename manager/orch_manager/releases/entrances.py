@@ -174,7 +174,7 @@ class _Holder:
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.entrances)
         #: The service with whose answers this one's are compared (see `http_errors`).
-        self.giver_id = service.trial.giver_id
+        self.giver_id = service.evaluation.giver_id
         self.is_leaving = is_leaving(service)
         self.has_succeeded = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED
 
@@ -195,7 +195,7 @@ class _Holder:
     @property
     def is_failing(self) -> bool:
         has_failed = self.service.rollout_phase in (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED)
-        return has_failed or self.service.trial.cause == objects.CAUSE_RESTARTING
+        return has_failed or self.service.evaluation.cause == objects.CAUSE_RESTARTING
 
     @cached_property
     def is_ready(self) -> bool:
@@ -327,10 +327,10 @@ def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
             _assign(key, group)
     changed = []
     for holder in holders:
-        if holder.listed != _by_key(holder.service.entrances) or holder.giver_id != holder.service.trial.giver_id:
+        if holder.listed != _by_key(holder.service.entrances) or holder.giver_id != holder.service.evaluation.giver_id:
             edited = copy_of(holder.service)
             _store(edited, holder.listed)
-            edited.trial.giver_id = holder.giver_id
+            edited.evaluation.giver_id = holder.giver_id
             if not edited.pending_delete:
                 note_last_route(edited, holder.service, now_ms)
             changed.append(edited)

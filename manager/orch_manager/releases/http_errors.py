@@ -190,10 +190,10 @@ class RequestJudge:
     def _compare(self, reader: StoreReader, service: Service) -> Comparison:
         new, stable = self._traffic.answers(service)
         # A renamed service has no stable revision, so it is compared with the service whose routes it takes over.
-        if giver := reader.get(Service, service.trial.giver_id):
+        if giver := reader.get(Service, service.evaluation.giver_id):
             latest, previous = self._traffic.answers(giver)
             stable = previous if has_fallback(giver) else latest
-        elif service.trial.giver_id:
+        elif service.evaluation.giver_id:
             stable = AnswerHistory()  # the giver is gone, so its stored figures count
         update = (*compared_versions(service), service.update_status.started_at_unix_ms)
         count = self._counts.get(service.id)
@@ -202,8 +202,8 @@ class RequestJudge:
         if new.total == count.new_before:  # it may take minutes to start
             count.stable_before = stable.total
         stored = None
-        if service.trial.baseline_requests:
-            stored = Answers(service.trial.baseline_requests, service.trial.baseline_errors)
+        if service.evaluation.baseline_requests:
+            stored = Answers(service.evaluation.baseline_requests, service.evaluation.baseline_errors)
         return Comparison(new, stable, count.new_before, count.stable_before, self._clock.monotonic_s(), stored)
 
     def _judge(self, transaction: Transaction, service: Service) -> None:
@@ -214,17 +214,17 @@ class RequestJudge:
         baseline = comparison.baseline()
         if figures is not None:
             edited = copy_of(service)
-            edited.trial.cause = CAUSE_FAILING_REQUESTS
-            edited.trial.task_id = ""
-            edited.trial.figures.CopyFrom(figures)
+            edited.evaluation.cause = CAUSE_FAILING_REQUESTS
+            edited.evaluation.task_id = ""
+            edited.evaluation.figures.CopyFrom(figures)
             transaction.stage(edited)
         elif baseline is not None and comparison.stored_baseline is None:
             edited = copy_of(service)
             # The next leader may find no stable task left to compare with.
-            edited.trial.baseline_requests = baseline.requests
-            edited.trial.baseline_errors = baseline.errors
+            edited.evaluation.baseline_requests = baseline.requests
+            edited.evaluation.baseline_errors = baseline.errors
             transaction.stage(edited)  # which queues it again
-        elif service.trial.giver_id:
+        elif service.evaluation.giver_id:
             self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
         elif _promotes_itself(service):
             self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
@@ -247,7 +247,7 @@ class RequestJudge:
             if self.awaits_reports(transaction, service):
                 return now_ms + self._period_ms()
         edited = copy_of(service)
-        edited.trial.giver_id = ""
+        edited.evaluation.giver_id = ""
         transaction.stage(edited)
         return None
 
@@ -265,12 +265,12 @@ class RequestJudge:
 
 def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     """Returns until when a new leader leaves the requests to the stable tasks, so that it has some to compare with."""
-    trial = service.trial
+    evaluation = service.evaluation
     # An earlier leader has counted the requests of a service that is older than this one, or of the giver.
-    is_inherited = trial.giver_id or (
+    is_inherited = evaluation.giver_id or (
         is_judged_by_requests(service) and service.meta.created_at_unix_ms <= leader_since_ms
     )
-    if not is_inherited or trial.baseline_requests:
+    if not is_inherited or evaluation.baseline_requests:
         return 0
     return leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
 
@@ -283,7 +283,7 @@ def _lacks_serving_task(reader: StoreReader, service: Service) -> bool:
 def _is_judged(service: Service) -> bool:
     if is_stopped(service):
         return False
-    if service.trial.giver_id:
+    if service.evaluation.giver_id:
         return not service.pending_delete
     return is_judged_by_requests(service) or (has_new_revision(service) and _promotes_itself(service))
 

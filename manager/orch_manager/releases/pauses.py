@@ -8,7 +8,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.services.canary import has_canary
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED
-from orch_model.services.rollout_status import start_trial
+from orch_model.services.rollout_status import start_evaluation
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
@@ -57,7 +57,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
     Earlier failures no longer count, as with `docker service update`.
     """
     edited = copy_of(service)
-    start_trial(edited, now_ms)
+    start_evaluation(edited, now_ms)
     state = service.update_status.state
     edited.update_status.CopyFrom(
         UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")

@@ -12,7 +12,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_version, sidecar_target
 from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
-from orch_model.services.rollout_status import start_trial
+from orch_model.services.rollout_status import start_evaluation
 from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wait
 
 
@@ -58,7 +58,7 @@ def with_rollout_of(sidecar: Service, main: Service, now_ms: int) -> Service:
     if old.state not in UNFINISHED and new.state not in UNFINISHED:
         return edited
     if new.state in UNFINISHED and old.started_at_unix_ms != new.started_at_unix_ms:
-        start_trial(edited, now_ms)
+        start_evaluation(edited, now_ms)
     edited.ClearField("update_status")
     if new.state:
         edited.update_status.CopyFrom(new)

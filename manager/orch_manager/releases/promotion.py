@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.canary import awaits_promotion, has_canary, is_canary, promotion_refusal
-from orch_model.services.rollout_status import start_trial
+from orch_model.services.rollout_status import start_evaluation
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, Service, Task
 from orch_proto.types_pb2 import CANARY_STAGE_FORCED, UPDATE_STATE_UPDATING, UpdateStatus
 from orch_rpc.errors import FailedPrecondition
@@ -16,7 +16,7 @@ from orch_rpc.errors import FailedPrecondition
 def with_canary_promoted(service: Service, now_ms: int) -> Service:
     """Returns a copy of a service whose update continues past its canaries. Their failures so far no longer count."""
     edited = copy_of(service)
-    start_trial(edited, now_ms)
+    start_evaluation(edited, now_ms)
     edited.update_status.CopyFrom(
         UpdateStatus(state=UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="canary promoted")
     )

@@ -88,12 +88,12 @@ def _counts_as_succeeded(service: Service) -> bool:
         return True  # all its tasks have lasted, and Docker's client has reported success
     if sidecar_target(service.spec.task) and pod_version(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
-    if service.trial.giver_id or any(each.is_standby for each in service.entrances):
+    if service.evaluation.giver_id or any(each.is_standby for each in service.entrances):
         return False  # the service that it is to succeed has the stable revision
     is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
     has_failed = service.rollout_phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
-    return is_first and not (has_failed or is_waiting(service) or service.trial.cause == CAUSE_RESTARTING)
+    return is_first and not (has_failed or is_waiting(service) or service.evaluation.cause == CAUSE_RESTARTING)
 
 
 def _add_new_revision(service: Service) -> None:

@@ -25,7 +25,7 @@ from orch_model.services.releases import (
     fails_requests,
 )
 from orch_model.services.revisions import can_roll_back, has_fallback
-from orch_model.services.rollout_status import start_trial
+from orch_model.services.rollout_status import start_evaluation
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
@@ -96,12 +96,12 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
         message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
     edited.rolls_with_pod &= bool(sidecar_target(edited.spec.task))
     note_last_route(edited, service, now_ms)
-    start_trial(edited, now_ms)
+    start_evaluation(edited, now_ms)
     edited.has_completed = False
     if service.previous.has_completed:  # an earlier migration must not meet a later schema
         skip_run(edited, now_ms)
     if fails_requests(service):  # the figures explain the rollback
-        edited.trial.figures.CopyFrom(service.trial.figures)
+        edited.evaluation.figures.CopyFrom(service.evaluation.figures)
     status = edited.update_status
     status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
     status.message = message

@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_manager.releases.first_batch import HEARTBEAT_CHECK_MS, Heartbeats
 from orch_manager.releases.pods import rollout_members
-from orch_manager.releases.stack_phases import is_on_trial
+from orch_manager.releases.stack_phases import is_being_evaluated
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
@@ -24,7 +24,7 @@ from orch_model.services.rollout_status import (
     has_lasted,
     judge,
     monitor_period_ms,
-    start_trial,
+    start_evaluation,
 )
 from orch_model.services.vacancies import is_unplaced
 from orch_proto import objects_pb2 as objects
@@ -34,11 +34,11 @@ _GOOD: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORED
 
 
 def needs_evaluation(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service is on trial. A crash still counts while the rest of its stack's deploy is under way."""
+    """Returns whether a service is being evaluated. A crash counts until its whole stack has been deployed."""
     if is_standalone(service) or (is_stopped(service) and not service.is_skipped):
         return False
     has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
-    return not has_worked or (not service.is_retiring and is_on_trial(reader, service.stack_id))
+    return not has_worked or (not service.is_retiring and is_being_evaluated(reader, service.stack_id))
 
 
 def record_rollout_status(
@@ -55,7 +55,7 @@ def record_rollout_status(
     is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.rollout_phase != status.phase
     if is_new_failure and _others_are_starting(transaction, service):
         # Many programs exit until their database is up, so the crashes so far do not count.
-        edited.trial.excused_until_unix_ms = transaction.now_unix_ms
+        edited.evaluation.excused_until_unix_ms = transaction.now_unix_ms
         status = judge(replace(evidence, service=edited))
     if status.phase in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
         status = RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
@@ -66,9 +66,9 @@ def record_rollout_status(
         status = RolloutStatus(objects.ROLLOUT_PHASE_FAILED, objects.CAUSE_UNPLACED)
     edited.rollout_phase = status.phase
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
-    if status.cause != service.trial.cause:
-        edited.trial.cause = status.cause
-        edited.trial.task_id = status.task_id
+    if status.cause != service.evaluation.cause:
+        edited.evaluation.cause = status.cause
+        edited.evaluation.task_id = status.task_id
     # A service without tasks succeeds, but that says nothing about its programs.
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
     if status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and can_become_stable:
@@ -124,7 +124,7 @@ def _displaces_others(reader: StoreReader, service: Service) -> bool:
 
 def _is_recovery_unconfirmed(evidence: Evidence, heartbeats: Heartbeats) -> bool:
     """Returns whether a crash loop may only seem to have ended, because a node has died since the last start."""
-    if evidence.service.trial.cause != objects.CAUSE_CRASH_LOOP:
+    if evidence.service.evaluation.cause != objects.CAUSE_CRASH_LOOP:
         return False
     period_ms = monitor_period_ms(evidence.service)
     restarted = (task for task in evidence.tasks if task.restart_count and task_states.is_serving(task))
@@ -141,10 +141,10 @@ def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:
 
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
-    """Starts a new trial for a decided service that does not work now. A deploy also checks unchanged services."""
+    """Starts a new evaluation for a decided service that does not work now. A deploy also checks unchanged services."""
     if service.rollout_phase not in (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_FAILED):
         return
-    if is_stopped(service):  # its start begins a trial
+    if is_stopped(service):  # its start begins an evaluation
         return
     if fails_requests(service):  # only a new update compares the versions again
         return
@@ -152,10 +152,10 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     if _is_untroubled(reader, service, tasks):
         return
     retried = copy_of(service)
-    start_trial(retried, now_ms)
+    start_evaluation(retried, now_ms)
     is_well = judge(_evidence(reader, retried, tasks, now_ms)).phase == objects.ROLLOUT_PHASE_SUCCEEDED
     if not is_well:
-        start_trial(service, now_ms)
+        start_evaluation(service, now_ms)
 
 
 def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task]) -> bool:
@@ -201,7 +201,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 
 def only_needs_time(reader: StoreReader, service: Service) -> bool:
     """Returns whether nothing is known that would keep a service's tasks from starting."""
-    is_troubled = service.trial.cause or service.fault
+    is_troubled = service.evaluation.cause or service.fault
     is_held_back = is_waiting(service) or is_stopped(service) or service.rollout_phase == objects.ROLLOUT_PHASE_PAUSED
     if is_troubled or is_held_back:
         return False

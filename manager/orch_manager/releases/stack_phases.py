@@ -80,7 +80,7 @@ class StackPhaseRecorder:
             set_phase(transaction, stack, phase)
 
 
-def is_on_trial(reader: StoreReader, stack_id: str) -> bool:
+def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
     """Returns whether a crash of any service fails a stack's current release. Not while a canary waits."""
     stack = reader.get(Stack, stack_id)
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)

@@ -23,7 +23,7 @@ from orch_model.services.modes import desired_tasks, is_global, is_job, is_sched
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
-from orch_model.services.rollout_status import start_trial_of_count
+from orch_model.services.rollout_status import start_evaluation_after_scaling
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_IN_PROGRESS,
     ROLLOUT_PHASE_MONITORED,
@@ -76,7 +76,7 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
         edited.wait.message = UNCHECKED
     if is_job(service) or service.is_skipped:
         return edited
-    start_trial_of_count(edited, now_ms)
+    start_evaluation_after_scaling(edited, now_ms)
     edited.ClearField("global_nodes")
     if has_fallback(service) and not service.previous.has_completed:
         edited.previous.stays_stopped = True
@@ -139,7 +139,7 @@ def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLo
     if stack is None or stack.current.phase not in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORED):
         return False
     for other in filter(is_in_release, reader.find(Service, stack_id=stack.id)):
-        if other.trial.cause or is_stopped(other):
+        if other.evaluation.cause or is_stopped(other):
             return False
         has_worked = other.rollout_phase in (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
         follows_others = is_scheduled(other) or sidecar_target(other.spec.task)

@@ -31,7 +31,7 @@ from orch_rpc.certificates import new_key
 _NONCE_ATTEMPTS: Final = 5
 _ANSWER_TIMEOUT_S: Final = 15
 _POLL_S: Final = 0.2
-_TRIALS_AT_ONCE: Final = 32
+_SELF_CHECKS_AT_ONCE: Final = 32
 _TEXT_LENGTH: Final = 300
 _POINT: Final = f"point the name at a node and open port {defaults.HTTP_PORT}"
 #: By the type of the CA's error (RFC 8555, section 6.7). The CA's own text is the `detail`.
@@ -114,7 +114,7 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
                     time.sleep(_POLL_S)
 
     # No timeout of a socket ends an answer that keeps dripping, so such a thread is left behind.
-    threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_TRIALS_AT_ONCE]]
+    threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_SELF_CHECKS_AT_ONCE]]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -146,8 +146,8 @@ async def test_a_header_decides_neither_scheme_nor_localhost(harness: Harness) -
 
 @pytest.mark.slow
 @with_harness()
-async def test_trial_challenge_from_a_balancers_range(harness: Harness) -> None:
-    """The leader's trial succeeds although the node expects a header from it."""
+async def test_self_check_from_a_balancers_range(harness: Harness) -> None:
+    """The leader's self-check succeeds although the node expects a header from it."""
     harness.assigned.ingress = AssignedIngress(acme_thumbprint="print", proxy_protocol_sources=["127.0.0.0/8", "::1"])
     await harness.assign("web", SHOP)
     for address in ("127.0.0.1", "[::1]"):

@@ -351,7 +351,7 @@ def test_a_canary_with_a_host_port(replicas: int, mode: str) -> None:
 
 
 def test_a_crash_of_another_service_does_not_fail_a_waiting_release() -> None:
-    """A canary may wait for days, and the services that had succeeded are no longer on trial."""
+    """A canary may wait for days, and the services that had succeeded are no longer evaluated."""
 
     def with_neighbour(number: int) -> StackSpec:
         spec = release(number)

@@ -48,12 +48,12 @@ def test_the_delay_applies_again_after_that_attempt() -> None:
             cluster.behaviour.broken_env = "BROKEN=1"
             await cluster.deploy(shop(BROKEN + SLOW))
             await cluster.deploy(shop(BROKEN + SLOW))
-            trial = cluster.web.trial
-            failed = cluster.store.get(Task, trial.task_id)
+            evaluation = cluster.web.evaluation
+            failed = cluster.store.get(Task, evaluation.task_id)
             assert cluster.web.rollout_phase == ROLLOUT_PHASE_FAILED
             assert failed is not None
-            assert failed.meta.created_at_unix_ms >= trial.since_unix_ms
+            assert failed.meta.created_at_unix_ms >= evaluation.since_unix_ms
             live = list(filter(task_states.should_run, web_tasks(cluster)))
-            assert [task.meta.created_at_unix_ms < trial.since_unix_ms + 5000 for task in live] == [True] * 3
+            assert [task.meta.created_at_unix_ms < evaluation.since_unix_ms + 5000 for task in live] == [True] * 3
 
     run(scenario())

@@ -92,7 +92,7 @@ def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offse
             step_clock(monkeypatch, offset_ms)
             if new_leader:
                 await cluster.start()
-            else:  # A label makes the leader look at the service. Unlike a trial, it does not end the delay.
+            else:  # A label makes the leader look at the service. Unlike a new evaluation, it does not end the delay.
                 spec = Spec(service=cluster.web.spec)
                 spec.service.annotations.labels["a"] = "b"
                 await request(cluster, spec=spec, wait_s=0)

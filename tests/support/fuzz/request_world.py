@@ -268,7 +268,7 @@ class World:
         elif call.HasField("image_resolve"):
             result.image_resolve.pinned_reference = f"docker.io/library/web@{IMAGE_ID}"
         elif call.HasField("ports_try"):
-            result.ports_try.trials.extend(calls.PortTrial(port=port) for port in call.ports_try.ports)
+            result.ports_try.probes.extend(calls.PortProbe(port=port) for port in call.ports_try.ports)
         result.call_id = result.call_id or call.call_id
         return result
 

@@ -178,7 +178,7 @@ class SimulatedAgent:
             response.task_examine.findings.extend(self.findings)
         elif call.HasField("ports_try"):
             for port in call.ports_try.ports:
-                response.ports_try.trials.add(holder=self.port_holders.get(port.published_port, ""))
+                response.ports_try.probes.add(holder=self.port_holders.get(port.published_port, ""))
         else:
             response.image_inspect.image.id = "sha256:1"
             config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}

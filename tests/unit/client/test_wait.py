@@ -10,7 +10,7 @@ from orch._convergence.wait import is_stuck
 from orch_manager.releases.service_phases import record_rollout_status
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.services.rollout_status import Evidence, judge, start_trial
+from orch_model.services.rollout_status import Evidence, judge, start_evaluation
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -113,7 +113,7 @@ def test_only_an_update_tolerates_failed_slots(*, is_later: bool) -> None:
     web = stack.services["web"]
     web.spec.mode.replicated.replicas, web.spec.update.max_failure_ratio = 2, 0.5
     web.update_status.state, web.update_status.completed_at_unix_ms = types.UPDATE_STATE_COMPLETED, EPOCH_MS
-    web.trial.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
+    web.evaluation.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
     stack.end("web")
     stack.end("web")
     status = judge(Evidence(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1))
@@ -240,7 +240,7 @@ def test_an_earlier_crash_is_not_reported() -> None:
     stack = Stack("web")
     stack.end("web")
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
-    start_trial(stack.services["web"], EPOCH_MS)
+    start_evaluation(stack.services["web"], EPOCH_MS)
     stack.reader = RolloutStatusReader(EPOCH_MS)
     assert [stack.status(0), stack.status(1)] == [0, 0]
     assert stack.progress[0].crashes == 0

@@ -431,10 +431,10 @@ class DeploymentPlanner:
             edited = copy_of(current)
             edited.ClearField("update_status")
             # A rollback runs no job, but the abandoned release may have started a run with this same spec. That run may
-            # finish if it has had no trouble (`trial.cause`). One that still waits, has crashed or has no node is
+            # finish if it has had no trouble (`evaluation.cause`). One that still waits, has crashed or has no node is
             # marked as completed, so that it gets no further task.
             is_working = current.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS and not (
-                is_waiting(current) or is_stopped(current) or current.trial.cause
+                is_waiting(current) or is_stopped(current) or current.evaluation.cause
             )
             if current.rollout_phase != ROLLOUT_PHASE_SUCCEEDED and not is_working:
                 skip_run(edited, self._now_ms)

@@ -30,8 +30,8 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Service: (
         "meta.created_at_unix_ms",
         "wait.since_unix_ms",
-        "trial.since_unix_ms",
-        "trial.excused_until_unix_ms",
+        "evaluation.since_unix_ms",
+        "evaluation.excused_until_unix_ms",
         "unrouted_at_unix_ms",
         "update_status.started_at_unix_ms",
         "update_status.completed_at_unix_ms",

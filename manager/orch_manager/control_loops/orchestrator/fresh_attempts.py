@@ -1,4 +1,7 @@
-"""Ends the restart delays from before a trial. The cause of those failures may be gone, so they must not decide it."""
+"""Ends the restart delays from before an evaluation.
+
+The cause of the earlier failures may be gone, so they must not decide the evaluation.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def decide(context: ServiceContext) -> Decisions:
     decisions = Decisions()
     if is_scheduled(service) or is_waiting(service) or service.update_status.state in PAUSED:
         return decisions  # its tasks are not being judged
-    delayed = [task for task in context.tasks if _waits_since_before_trial(task, context)]
+    delayed = [task for task in context.tasks if _waits_since_before_evaluation(task, context)]
     if not delayed:
         return decisions
     by_slot: dict[Slot, list[Task]] = {}
@@ -32,8 +35,8 @@ def decide(context: ServiceContext) -> Decisions:
     return decisions
 
 
-def _waits_since_before_trial(task: Task, context: ServiceContext) -> bool:
+def _waits_since_before_evaluation(task: Task, context: ServiceContext) -> bool:
     if not task_states.is_delayed(task, context.now_ms) or not belongs_to(task, context.service):
         return False
-    # A task of this step has no time yet. A trial in the future, from a wrong clock, would end every delay.
-    return 0 < task.meta.created_at_unix_ms < context.service.trial.since_unix_ms <= context.now_ms
+    # A task of this step has no time yet. An evaluation in the future, from a wrong clock, would end every delay.
+    return 0 < task.meta.created_at_unix_ms < context.service.evaluation.since_unix_ms <= context.now_ms

@@ -279,7 +279,7 @@ def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
         Service(rollout_phase=objects.ROLLOUT_PHASE_PAUSED),
         Service(wait={"message": "waits"}),
         Service(fault="a bug"),
-        Service(trial={"cause": objects.CAUSE_CRASH_LOOP}),
+        Service(evaluation={"cause": objects.CAUSE_CRASH_LOOP}),
     ],
 )
 def test_a_service_that_is_held_back_or_failing_is_not_expected_to_start(change: Service) -> None:

@@ -95,7 +95,7 @@ def test_a_renamed_service_is_compared_with_the_stable_service_that_stops_for_it
     new, removed = Service(id="new", stack_id="shop", spec=spec), deepcopy(old)
     removed.pending_delete = True
     move_entrances(state_of(old), "shop", [removed, new], 1)
-    assert new.trial.giver_id == compared_with
+    assert new.evaluation.giver_id == compared_with
 
 
 def test_a_service_that_hands_over_its_last_route_gets_time_to_finish_its_requests() -> None:

@@ -187,7 +187,7 @@ def test_a_route_without_tasks_follows_from_a_warning_about_missing_tasks(topic:
 def test_errors_follow_from_the_update_that_they_have_failed() -> None:
     """The user gets one notification, which offers the rollback."""
     snapshot = failing()
-    snapshot.services["s"].trial.cause = CAUSE_FAILING_REQUESTS
+    snapshot.services["s"].evaluation.cause = CAUSE_FAILING_REQUESTS
     requests, update = find_problems(snapshot)
     assert (requests.caused_by, update.command) == (update.key, "orch service rollback shop_web")
 

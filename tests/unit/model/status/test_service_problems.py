@@ -240,7 +240,7 @@ def test_a_rollback_names_the_error_rate_that_caused_it() -> None:
     status.state, status.started_at_unix_ms = types.UPDATE_STATE_ROLLBACK_COMPLETED, NOW
     status.is_automatic_rollback = True
     assert "pod" not in only(snapshot).cause
-    service.trial.figures.errors, service.trial.figures.requests = 40, 50
+    service.evaluation.figures.errors, service.evaluation.figures.requests = 40, 50
     assert "40 of 50" in only(snapshot).cause
 
 
