@@ -1,6 +1,6 @@
 """Reads, writes and closes the pipes that containers have, on behalf of a process that must not wait.
 
-A program that waits in splice(2) or sendfile(2) holds its pipe's lock. Every read, write and ioctl of that pipe then
+A process that waits in splice(2) or sendfile(2) holds its pipe's lock. Every read, write and ioctl of that pipe then
 waits too, and so does the last close of each open file. Neither O_NONBLOCK nor SIGKILL ends the wait. Polling is safe.
 
 The pipe server makes these calls, in one thread for each busy pipe. It is a process of its own because a process with
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 #: The most data in a request or a response.
 CHUNK_BYTES = 65536
-#: How long to wait for the last output of a program that has exited. Another process may hold the lock forever.
+#: How long to wait for the last output of a process that has exited. Another process may hold the lock forever.
 LAST_OUTPUT_S = 5.0
 _MESSAGE_BYTES = CHUNK_BYTES + 256
 _IDLE_S = 0.2  # after which a pipe's thread ends

@@ -63,7 +63,7 @@ def _new_addresses(run_root: Path, known: list[str]) -> list[str]:
 
 
 async def _forward(run_root: Path) -> None:
-    """Forwards until the last route has gone. Raises OSError if another program has a port."""
+    """Forwards until the last route has gone. Raises OSError if another process has a port."""
     addresses = _new_addresses(run_root, [])
     with ExitStack() as stack:
         for family, address in _loopback_addresses():

@@ -152,7 +152,7 @@ class Nodes(Objects[Node]):
     async def follow_drain(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields the progress of the services that leave drained nodes. The last value has the `Outcome`.
 
-        A drain has converged when the programs on the nodes have exited, and their replacements run elsewhere.
+        A drain has converged when the processes on the nodes have exited, and their replacements run elsewhere.
 
         Args:
             *nodes: names, IDs, or nodes, such as the `WriteResult.value` of `drain`.

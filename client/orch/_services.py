@@ -261,7 +261,7 @@ class Services(Objects[Service]):
 
         Args:
             service: a name or ID, or a service.
-            wait: return only when its programs have exited. `follow_removal` also shows the progress.
+            wait: return only when its processes have exited. `follow_removal` also shows the progress.
 
         Raises:
             NotFound: there is no such service.

@@ -275,7 +275,7 @@ class Stacks(Objects[Stack]):
         Values arrive after each change, and up to ten times a second without one. A service has converged when its
         tasks have stayed up for ``update_config.monitor``; a job, when it has completed. Healthy tasks end the wait
         for a new service, unless it has a ``monitor`` above 5 s or ``failure_action: rollback``.
-        The programs that the deploy replaces, scales down or prunes must have exited too.
+        The processes that the deploy replaces, scales down or prunes must have exited too.
         An atomic deploy fails when the leader gives it up, which is awaited for up to 45 s beyond the time limit.
 
         Args:

@@ -1,4 +1,4 @@
-# A program that reads its token from a variable, which the node sets from a secret.
+# An application that reads its token from a variable, which the node sets from a secret.
 
 services:
   client:

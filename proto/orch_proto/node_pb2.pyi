@@ -1779,7 +1779,7 @@ Global___TaskExamineResult: _TypeAlias = TaskExamineResult  # noqa: Y015
 class PortsTryCall(_message.Message):
     """---- published ports -------------------------------------------------------------------------------
 
-    Checks whether ports can be published on a node or are in use by another program.
+    Checks whether ports can be published on a node or are in use by another process.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1808,7 +1808,7 @@ class PortProbe(_message.Message):
     HOLDER_FIELD_NUMBER: _builtins.int
     LACKS_ADDRESS_FIELD_NUMBER: _builtins.int
     holder: _builtins.str
-    """The program that uses the port, such as "nginx (pid 812)". Empty if the port is free."""
+    """The process that uses the port, such as "nginx (pid 812)". Empty if the port is free."""
     lacks_address: _builtins.bool
     """The port's `host_ip` does not exist on this node."""
     @_builtins.property

@@ -1138,7 +1138,7 @@ class JobRun(_message.Message):
     started_at_unix_ms: _builtins.int
     duration_ms: _builtins.int
     task_id: _builtins.str
-    """The task that decided the outcome, and the exit code of its program."""
+    """The task that decided the outcome, and the exit code of its process."""
     exit_code: _builtins.int
     def __init__(
         self,
@@ -1916,7 +1916,7 @@ class Task(_message.Message):
     awaits_proxy: _builtins.bool
     """The stopping task keeps serving until a proxy that polls the Docker API can have noticed."""
     is_provisional: _builtins.bool
-    """The leader has not let this task of a job start, so its program has certainly not run. Not in assignments."""
+    """The leader has not let this task of a job start, so its process has certainly not run. Not in assignments."""
     finishes_requests: _builtins.bool
     """The stopping task may be answering requests to its service's routes. Set only in assignments."""
     stop_first_reason: _builtins.str

@@ -95,7 +95,7 @@ class Attachment(StreamForwarder):
             super().end_input()
 
     async def _attach_at_start(self, listening: asyncio.Task[None]) -> None:
-        """Acknowledges the request immediately, then attaches just before the program starts."""
+        """Acknowledges the request immediately, then attaches just before the process starts."""
         spec = self._controller.task.spec.container
         async with self._controller.start_gate.hold() as opened:
             await self._confirm(terminal=spec.tty, stdin=spec.open_stdin and not self._call.no_stdin)
@@ -151,7 +151,7 @@ class Attachment(StreamForwarder):
         elif input_fd >= 0 and not offered["terminal"]:
             PIPES.close(input_fd)
         if self.terminal >= 0 and self._call.rows:
-            # A size change makes the program redraw, so a client that attaches later sees the whole screen.
+            # A size change makes the process redraw, so a client that attaches later sees the whole screen.
             if termios.tcgetwinsize(self.terminal) == (self._call.rows, self._call.columns):
                 self.resize(self._call.rows + 1, self._call.columns)
             self.resize(self._call.rows, self._call.columns)

@@ -56,11 +56,11 @@ def close_descriptor(descriptor: int) -> None:
 async def read_some(descriptor: int, closed: asyncio.Event) -> bytes:
     """Waits for data and returns it. Returns b"" at end of file, or if ``closed`` is set and no data is left.
 
-    A terminal reports EIO instead of end of file once its program has exited.
+    A terminal reports EIO instead of end of file once its process has exited.
     """
     loop = asyncio.get_running_loop()
     while True:
-        was_closed = closed.is_set()  # The program can write and exit while the response is on its way.
+        was_closed = closed.is_set()  # The process can write and exit while the response is on its way.
         try:
             return await _call(os.read, descriptor, pipe_server.CHUNK_BYTES, closed)
         except BlockingIOError:

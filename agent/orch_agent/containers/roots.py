@@ -30,8 +30,8 @@ from orch_proto.types_pb2 import MOUNT_TYPE_TMPFS, TASK_STATE_REMOVE
 from orch_runtime import names
 
 _WAIT_S: Final = 60.0
-#: Settings that only the program needs. They must not keep its files from being opened.
-_PROGRAM_SETTINGS: Final = (
+#: Settings that only the process needs. They must not keep its files from being opened.
+_PROCESS_SETTINGS: Final = (
     "secret_env",
     "devices",
     "device_requests",
@@ -190,7 +190,7 @@ def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
     stand_in.spec.log_driver.name = "none"
     stand_in.spec.ClearField("resources")
     spec = stand_in.spec.container
-    for setting in _PROGRAM_SETTINGS:
+    for setting in _PROCESS_SETTINGS:
         spec.ClearField(setting)
     spec.user = "0:0"
     spec.entrypoint_set = True

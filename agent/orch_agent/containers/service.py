@@ -133,7 +133,7 @@ async def _kill(
     else:
         record_event(controller.task.id, "kill", {"signal": str(number)})
         await supervisor.call(names.OP_KILL, {"id": controller.task.id, "signal": number})
-        if number != signal.SIGKILL:  # The program may survive any other signal, so there is no exit to wait for.
+        if number != signal.SIGKILL:  # The process may survive any other signal, so there is no exit to wait for.
             return calls.RelayResult()
     try:
         async with asyncio.timeout(KILL_WAIT_S):

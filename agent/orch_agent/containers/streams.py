@@ -34,7 +34,7 @@ class StreamForwarder(ABC):
 
     @abstractmethod
     async def signal(self, number: int) -> None:
-        """Sends a signal to the program."""
+        """Sends a signal to the process."""
 
     def start_pumps(self) -> None:
         """Starts forwarding output."""

@@ -35,7 +35,7 @@ local function login_of(parts)
   return host, path == "" and "/" or path, owner, route_path
 end
 
--- Returns whether a route would only be a fallback for the login service. Many programs answer any path with 200.
+-- Returns whether a route would only be a fallback for the login service. Many applications answer any path with 200.
 local function is_stand_in(host, route_path, route)
   -- Without a final slash, only a shorter path matches.
   if route == routes:lookup(routed_name(host) .. route_path) then return true end

@@ -22,7 +22,7 @@ _IDENTITY_PREFIXES: Final = ("remote-", "x-auth-request-", "x-authentik-")
 #: Some frameworks take the path from these, and would serve another one than the access rules have seen.
 _PATH_HEADERS: Final = "(.*-)?(original|rewrite|override|unencoded|request)-(url|uri|path)$|script-name$"
 _FORGEABLE: Final = "|".join((*_IDENTITY_PREFIXES, _PATH_HEADERS)).replace("-", "[^a-z0-9]")
-#: No program reads this as another path: it has no escapes, semicolons, backslashes, or empty or dot segments.
+#: No application reads this as another path: it has no escapes, semicolons, backslashes, or empty or dot segments.
 _PLAIN_PATH: Final = "^(/[.]?[-_~@A-Za-z0-9][-._~@:,=+A-Za-z0-9]*)*/?$"
 #: A server that does not read a stranger's body takes it for the next request. Nobody may get the answer to that.
 _CLOSE_AFTER_BODY: Final = "http-request set-header Connection close if { req.hdr_val(content-length) gt 0 }"
@@ -39,10 +39,10 @@ acl has_source src -m found
 #: The frontend's last rules for requests. Those for a service without access rules pass only the first.
 CHECK: Final = rf"""acl is_open {route_entry.lacks("rules_id")}
   http-request allow if is_open {{ {route_entry.lacks("service_protection")} }}
-  # A program believes these on all its hosts.
+  # An application believes these on all its hosts.
   http-request del-header '^({_FORGEABLE})' -m reg \
 if !is_open || {{ {route_entry.field("service_protection")} -m str {HAS_FORWARD_AUTH} }}
-  # A program that parses its target as a URL would find a protected host in "//HOST/".
+  # An application that parses its target as a URL would find a protected host in "//HOST/".
   http-request deny deny_status 400 if is_open {{ var(txn.path) -m reg '^/[/\\]' }}
   {_CLOSE_AFTER_BODY} is_open
   http-request allow if is_open

@@ -80,7 +80,7 @@ def _shrunk(budget: int, room: int, capacity: int) -> int:
     if not capacity:  # an unlimited file system
         return budget
     most = capacity * defaults.LOG_FLOOR_PERCENT // 100
-    # Logs leave half of the last room. If another program takes that again and again, they must stop shrinking.
+    # Logs leave half of the last room. If another process takes that again and again, they must stop shrinking.
     floor = min(most, max(room // 2, most // 10))
     return min(budget, max(floor, room - capacity * defaults.LOG_FREE_PERCENT // 100))
 

@@ -38,7 +38,7 @@ def long_records(block: Block) -> Iterator[int]:
 class LineFinder(LineJoiner):
     """Reassembles only the lines that contain a text. As in grep, each of them ends with a newline.
 
-    A short record without a newline ends its line, because the program has exited there. Of a line that is longer than
+    A short record without a newline ends its line, because the process has exited there. Of a line that is longer than
     `LOG_BATCH_BYTES`, the parts with the text count as lines.
     """
 

@@ -73,7 +73,7 @@ def check_data_path_port(port: int) -> None:
                 sock.bind(("", candidate))
             except OSError as error:
                 reason = f"{candidate}/udp is in use on this host ({error.strerror})"
-                advice = "stop the program that uses it, or choose another port with --data-path-port"
+                advice = "stop the process that uses it, or choose another port with --data-path-port"
                 raise InvalidArgument(what, reason, advice) from error
 
 

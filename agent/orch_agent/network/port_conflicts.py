@@ -1,4 +1,4 @@
-"""Checks whether published ports are free on this node or used by another program."""
+"""Checks whether published ports are free on this node or used by another process."""
 
 from __future__ import annotations
 

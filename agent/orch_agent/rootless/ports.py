@@ -37,7 +37,7 @@ def refusal_reason(forward: Forward, response: str) -> str:
             f"ports below {UNPRIVILEGED} need root: publish a higher one, or as root run "
             f"sysctl net.ipv4.ip_unprivileged_port_start={port}"
         )
-    return f"another program on this host probably uses the port ({response}): stop it, or publish another port"
+    return f"another process on this host probably uses the port ({response}): stop it, or publish another port"
 
 
 class PortForwarder:

@@ -1,7 +1,7 @@
-"""Prevents conflicts between published ports and programs on the host.
+"""Prevents conflicts between published ports and processes on the host.
 
-NAT redirects a published port even if a program listens on it, so publishing port 22 would lock users out. A port is
-therefore published only after a socket has been bound to it. That socket also keeps other programs off the port.
+NAT redirects a published port even if a process listens on it, so publishing port 22 would lock users out. A port is
+therefore published only after a socket has been bound to it. That socket also keeps other processes off the port.
 It is bound even if the node lacks the address, which may arrive at any time, as in a failover.
 """
 
@@ -45,11 +45,11 @@ class PortReservations:
 
     def __init__(self) -> None:
         self._sockets: dict[PortKey, list[socket.socket]] = {}
-        #: Ports that are in use on the host, each with a description of the program.
+        #: Ports that are in use on the host, each with a description of the process.
         self.conflicts: dict[PortKey, str] = {}
 
     def reserve(self, key: PortKey, families: Collection[Family]) -> bool:
-        """Reserves a port unless it is already reserved. Returns False if a host program is using it."""
+        """Reserves a port unless it is already reserved. Returns False if a host process is using it."""
         held = self._sockets.get(key)
         if held is not None:
             host_ip, _, _ = key
@@ -71,7 +71,7 @@ class PortReservations:
         return not holder
 
     def probe(self, key: PortKey) -> str:
-        """Returns the program that uses a port, or "" if the port is free or already published."""
+        """Returns the process that uses a port, or "" if the port is free or already published."""
         is_published_at_any_address = any(held[1:] == key[1:] for held in self._sockets)
         if is_published_at_any_address:
             return ""
@@ -143,22 +143,22 @@ def _bind(sock: socket.socket, host: str, number: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
     sock.bind((host, number))
-    # This socket never listens, so with the option still set, another program could bind the port too.
+    # This socket never listens, so with the option still set, another process could bind the port too.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
 
 def find_port_owner(key: PortKey) -> str:
-    """Describes a program that uses a port, as in "nginx (pid 812)". Returns "" if only parts of orch do."""
+    """Describes a process that uses a port, as in "nginx (pid 812)". Returns "" if only parts of orch do."""
     inodes = set(_sockets_at(key))
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process may have exited
             if held := inodes.intersection(_open_files(pid)):
-                if program := _describe_process(pid):
-                    return program
+                if process := _describe_process(pid):
+                    return process
                 inodes -= held
                 if not inodes:
                     return ""
-    return "an unknown program"
+    return "an unknown process"
 
 
 def is_listened_on(number: int) -> bool:

@@ -66,7 +66,7 @@ class PortPublisher:
         self._node.add_desired(self.ports.values(), self._routers)
 
     def retry_reservations(self) -> list[tuple[str, str]]:
-        """Publishes ports that host programs have released. Returns the repairs as (kind, detail)."""
+        """Publishes ports that host processes have released. Returns the repairs as (kind, detail)."""
         repairs = self._node.retry_reservations(self.ports.values(), self._routers)
         self._configure_proxy()
         return repairs
@@ -77,7 +77,7 @@ class PortPublisher:
         self._proxy.remove()
 
     def _configure_proxy(self) -> None:
-        """Configures the proxy for all ports that need it, except those that a host program is using."""
+        """Configures the proxy for all ports that need it, except those that a host process is using."""
         taken = self._node.reservations.conflicts
         self._proxy.set_ports([port for key, port in self.ports.items() if key not in taken], self._routers)
 

@@ -66,7 +66,7 @@ def attach(
 
 
 def close_input(supervisor: Supervisor, container: Container) -> None:
-    """Lets the program read end-of-file once no client holds its input pipe. A terminal stays open."""
+    """Lets the process read end-of-file once no client holds its input pipe. A terminal stays open."""
     if container.input_fd < 0 or container.has_terminal:
         return
     supervisor.release_input(container)

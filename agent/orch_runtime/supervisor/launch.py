@@ -155,11 +155,11 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
         for position in (1, 2):
             reader, streams[position] = _create_pipe()
             readers.append(reader)
-            # Lets a program reopen /dev/stdout even after its entry point has switched to another user.
+            # Lets a process reopen /dev/stdout even after its entry point has switched to another user.
             os.fchmod(reader, 0o622)
     if not plan["stdin"]:
         return -1
-    if plan["stdin_closable"]:  # a program that held both ends would never read end of file
+    if plan["stdin_closable"]:  # a process that held both ends would never read end of file
         streams[0], writer = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(writer, False)
         return writer

@@ -62,7 +62,7 @@ class OutputPipe:
         loop: The supervisor's loop.
         pipes: Its pipe server.
         fd: The read end.
-        take: Gets the data and whether the program has exited. Returns the number of bytes that it has taken.
+        take: Gets the data and whether the process has exited. Returns the number of bytes that it has taken.
         is_congested: Returns whether data must be held back.
     """
 

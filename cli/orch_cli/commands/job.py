@@ -57,7 +57,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _tasks_of(job: orch.Job, run: JobRun) -> list[Task]:
-    """Returns the tasks of a run whose programs have started."""
+    """Returns the tasks of a run whose processes have started."""
     started = (task for task in job.tasks if task.status.container.started_at_unix_ms)
     return [task for task in started if task.job_iteration == run.number]
 
@@ -106,7 +106,7 @@ async def _run_history(arguments: argparse.Namespace) -> int:
         if arguments.logs is not None:
             tasks = _tasks_of(job, JobRun(number=arguments.logs))
             if not tasks:
-                why = "it has started no program, or is no longer kept"
+                why = "it has started no process, or is no longer kept"
                 raise CliError(f"run {arguments.logs} of {name} has no logs", why, f"see `orch job history {name}`")
             for task in tasks:
                 await _print_logs(cluster, job, task)

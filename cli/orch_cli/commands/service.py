@@ -252,7 +252,7 @@ async def _run_promote_stack(arguments: argparse.Namespace) -> int:
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
-    add_wait_options(parser, "the programs to exit")
+    add_wait_options(parser, "the processes to exit")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:

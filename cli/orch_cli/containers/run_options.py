@@ -122,7 +122,7 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
         else:
             parser.add_argument(*option.flags.split(), action="store_true", help=option.help)
     parser.add_argument("image", metavar="IMAGE", nargs="?", help="the image, which is pulled if no node has it")
-    parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments")
+    parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the command and its arguments")
 
 
 def create_request(arguments: argparse.Namespace) -> dict[str, object]:

@@ -37,7 +37,7 @@ def escape_except_colours(text: str) -> str:
 
 
 def strip_sequences(text: str) -> str:
-    """Returns a program's output without colours and cursor movements, which would be noise once escaped."""
+    """Returns a process's output without colours and cursor movements, which would be noise once escaped."""
     return _SEQUENCE.sub("", text)
 
 

@@ -54,7 +54,7 @@ def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
     )
     parser.add_argument("image", metavar="IMAGE")
     words = parser.add_argument(
-        "command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments"
+        "command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the command and its arguments"
     )
     words.required = False
 

@@ -71,7 +71,7 @@ def _held_up(
 ) -> Iterator[tuple[str, ServiceProgress]]:
     for name, members in _awaited_members(services, found).items():
         if found[name].stopping:
-            continue  # A wait lasts until the old programs have exited.
+            continue  # A wait lasts until the old processes have exited.
         for member in members:
             other = found[member]
             is_behind_canary = other.status is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None

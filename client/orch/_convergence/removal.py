@@ -30,7 +30,7 @@ class RemovalTimeoutError(OrchError):
 
 
 async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> None:
-    """Follows a removal to its end. Raises `RemovalTimeoutError` or `NotConvergedError` unless the programs exited."""
+    """Follows a removal to its end. Raises `RemovalTimeoutError` or `NotConvergedError` unless the processes exited."""
     last = await last_progress(updates)
     if last.outcome is Outcome.TIMED_OUT:
         advice = "the removal continues; `orch ps` shows what is left"

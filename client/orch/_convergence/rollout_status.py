@@ -206,7 +206,7 @@ def _crash_reason(task: Task) -> str:
 
 
 def _has_crashed(task: Task) -> bool:
-    """Returns whether a program failed, or exited although it is meant to keep running."""
+    """Returns whether a process failed, or exited although it is meant to keep running."""
     if task.status.state != types.TASK_STATE_COMPLETE:
         return task.status.state == types.TASK_STATE_FAILED and not was_lost(task)
     policy = task.spec.restart

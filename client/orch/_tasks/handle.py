@@ -151,7 +151,7 @@ class Tasks(Objects[Task]):
 
         Args:
             target: where to run it.
-            command: the program and its arguments. No shell interprets them.
+            command: the command and its arguments. No shell interprets them.
             env: variables in addition to the container's.
             user: ``USER[:GROUP]``, by default the container's.
             working_dir: an absolute path, by default the container's.

@@ -82,7 +82,7 @@ def _add_volume(volumes: list[Table], source: Table) -> str:
 
 
 def _mode(file: types.FileTarget) -> int | None:
-    """The file will belong to root, so a mode for another owner would lock the program out."""
+    """The file will belong to root, so a mode for another owner would lock the application out."""
     is_plain = file.HasField("mode") and not file.mode & ~0o777
     return take(file, "mode") if is_plain and {file.uid, file.gid} <= {"", "0"} else None
 

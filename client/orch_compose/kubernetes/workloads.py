@@ -36,7 +36,7 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
     template = pod_of(out, members, is_global=mode == "global")
     claims = exclusive_claims(out, template["spec"].get("volumes", []))
     condition = spec.task.restart.condition
-    # A Deployment would run such a program again and again.
+    # A Deployment would run such an application again and again.
     runs_once = condition == types.RESTART_CONDITION_NONE or (is_awaited and condition != types.RESTART_CONDITION_ANY)
     if mode.endswith("_job") or (runs_once and mode == "replicated"):
         job = _job(out, spec, template)

@@ -126,9 +126,7 @@ def _image(key: str, view: MappingView, root: MappingView, project: Project) -> 
         if scalar is not None and not scalar.text:
             view.error("image", "the value is empty")
         elif not view.has("image"):
-            view.error(
-                "", "neither image nor build is given", "a service needs a program to run", "add image: name:tag"
-            )
+            view.error("", "neither image nor build is given", "a service needs an image to run", "add image: name:tag")
         return None, ""
     if image is not None and (problem := image_reference_problem(image)):
         view.error("image", f"{image!r} is not a valid image reference", problem)

@@ -26,7 +26,7 @@ SETTINGS: Final = frozenset((EFFECT_SETTING, EFFECT_TUNING))
 #: The effects of all that a task needs in order to serve.
 REVISION: Final = frozenset(Effect.values()) - SETTINGS
 _NEW_TASKS: Final = frozenset((EFFECT_REPLACES, EFFECT_RESIZES))
-_PROGRAM: Final = REVISION - {EFFECT_IN_PLACE, EFFECT_REROUTES}
+_TASK_SPEC_EFFECTS: Final = REVISION - {EFFECT_IN_PLACE, EFFECT_REROUTES}
 #: A restart leaves nothing to undo, and neither does learning the platforms of an image.
 _NOT_LASTING: Final = ("task.force_update", "task.image_platforms")
 _PLATFORMS: Final = "task.placement.platforms"
@@ -95,9 +95,9 @@ def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
     return _NEW_TASKS.intersection(changes(old, new).values()) == {EFFECT_RESIZES}
 
 
-def is_same_program(old: ServiceSpec, new: ServiceSpec) -> bool:
+def is_same_task_spec(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Returns whether two specs run the same tasks in the same places. A restart changes nothing about that."""
-    return _PROGRAM.isdisjoint(lasting_effects(old, new))
+    return _TASK_SPEC_EFFECTS.isdisjoint(lasting_effects(old, new))
 
 
 def is_only_tuned(old: ServiceSpec, new: ServiceSpec) -> bool:

@@ -75,5 +75,5 @@ def port_check_problem(container: ContainerSpec) -> str:
     if health.HasField("http") and not _PATH.fullmatch(health.http.path):
         return f"the path of the HTTP health check is not valid: {_PATH_RULE}"
     if has_port_check(health) and container.namespaces.network == "host":
-        return "with network_mode host, an HTTP or TCP check could reach any program on the node: use healthcheck.test"
+        return "with network_mode host, an HTTP or TCP check could reach any process on the node: use healthcheck.test"
     return ""

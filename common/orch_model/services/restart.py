@@ -88,7 +88,7 @@ def backoff_ms(policy: RestartPolicy, count: int) -> int:
 
 
 def was_lost(task: Task) -> bool:
-    """Returns whether the node lost the task, for example in a power loss. That is not a failure of the program."""
+    """Returns whether the node lost the task, for example in a power loss. That is not a failure of the process."""
     return task.status.reason == FAILURE_REASON_LOST
 
 
@@ -98,7 +98,7 @@ def stop_wait_ms(old: Task) -> int:
 
 
 def uptime_ms(task: Task) -> int:
-    """Returns how long the program of a finished task ran."""
+    """Returns how long the process of a finished task ran."""
     container = task.status.container
     if not container.started_at_unix_ms:
         return 0

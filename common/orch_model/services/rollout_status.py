@@ -3,7 +3,7 @@
 A change starts an evaluation of its service. The change succeeds once every slot has a task that has lasted, or has
 finished its work.
 
-One crash does not fail a change: many programs exit until their database is up, and rely on being restarted.
+One crash does not fail a change: many applications exit until their database is up, and rely on being restarted.
 See docs/decisions/0096-one-judge.md.
 """
 

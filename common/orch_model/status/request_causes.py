@@ -13,8 +13,8 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import FailingRoute, Service
 
-#: The symptoms of a program that gets its requests, and lacks something to answer them.
-IN_PROGRAM: Final = (FailingRoute.CAUSE_ERROR_STATUS, FailingRoute.CAUSE_NO_ANSWER)
+#: The symptoms of an application that gets its requests, and lacks something to answer them.
+IN_APPLICATION: Final = (FailingRoute.CAUSE_ERROR_STATUS, FailingRoute.CAUSE_NO_ANSWER)
 _CONNECTION: Final = FailingRoute.CAUSE_CONNECTION
 
 
@@ -46,13 +46,13 @@ FINDINGS: Final = {
     types.TASK_FINDING_ONLY_LOOPBACK: Meaning(
         (_CONNECTION,),
         "its task on {node} listens on port {port} only at localhost",
-        "Make its program listen on 0.0.0.0 instead of 127.0.0.1, and deploy it again.",
+        "Make its application listen on 0.0.0.0 instead of 127.0.0.1, and deploy it again.",
         "orch logs --tail 20 {name}",
     ),
     types.TASK_FINDING_NOT_LISTENING: Meaning(
         (_CONNECTION,),
         "nothing listens on port {port} in its task on {node}",
-        "Give the route the port of its program. If that has stopped listening, run `orch service restart {name}`.",
+        "Give the route the port of its application. If that has stopped listening, run `orch service restart {name}`.",
         "orch logs --tail 20 {name}",
     ),
     types.TASK_FINDING_ACCEPTS_LOCALLY: Meaning(
@@ -62,14 +62,14 @@ FINDINGS: Final = {
         "orch doctor network",
     ),
     types.TASK_FINDING_NO_DNS: Meaning(
-        IN_PROGRAM,
+        IN_APPLICATION,
         "{symptom}, probably because DNS does not respond in its task on {node}",
         "`orch service restart {name}` gives it a new network. If that does not help, look at orchd's log on {node}.",
         "orch doctor network",
     ),
     # A starved task also fails its health check, and then none is left for a while.
     types.TASK_FINDING_THROTTLED: Meaning(
-        (*IN_PROGRAM, _CONNECTION, FailingRoute.CAUSE_NO_TASK),
+        (*IN_APPLICATION, _CONNECTION, FailingRoute.CAUSE_NO_TASK),
         "{symptom}, probably because its task on {node} is throttled at its CPU limit",
         "Raise deploy.resources.limits.cpus in the stack file, or run `orch service update --limit-cpu CPUS {name}`.",
         "orch stats --no-stream",

@@ -17,7 +17,7 @@ from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
 from orch_model.status.request_causes import (
-    IN_PROGRAM,
+    IN_APPLICATION,
     Reason,
     absent_dependency,
     examined_reason,
@@ -40,10 +40,10 @@ _NAMED_ROUTES: Final = 3
 #: What began this close to the errors may have caused them.
 _RELATED_MS: Final = 300_000
 _CAUSES: Final = {
-    FailingRoute.CAUSE_ERROR_STATUS: "its program answers with a status of 500 or above",
+    FailingRoute.CAUSE_ERROR_STATUS: "its application answers with a status of 500 or above",
     FailingRoute.CAUSE_NO_TASK: "no task takes the requests",
     FailingRoute.CAUSE_CONNECTION: "connections to port {port} of its tasks are refused, break off or time out",
-    FailingRoute.CAUSE_NO_ANSWER: "its program accepts requests and does not answer them",
+    FailingRoute.CAUSE_NO_ANSWER: "its application accepts requests and does not answer them",
 }
 
 
@@ -131,7 +131,7 @@ def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) ->
     if _is_due_to_node(route) or not desired_tasks(service):
         return None
     symptom = _cause(route)
-    if route.cause in IN_PROGRAM and (reason := absent_dependency(snapshot, service, symptom)):
+    if route.cause in IN_APPLICATION and (reason := absent_dependency(snapshot, service, symptom)):
         return reason
     if disk := _full_disk(snapshot, service, route):
         return Reason(f"{symptom}, probably because {disk.name} {disk.summary}", disk.advice, disk.command)
@@ -140,7 +140,7 @@ def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) ->
 
 def _full_disk(snapshot: Snapshot, service: Service, route: FailingRoute) -> ClusterProblem | None:
     """Returns a full disk on a node that runs the service, or one that it seems to use."""
-    if route.cause not in IN_PROGRAM or route.finding:
+    if route.cause not in IN_APPLICATION or route.finding:
         return None
     stack = snapshot.stack_name(service)
     members = snapshot.services_by_stack[stack] if stack else [service]
@@ -184,7 +184,7 @@ def _connection_advice(route: FailingRoute) -> str:
     else:
         protocol, hint = "plain HTTP", "For gRPC, add `protocol: h2c` to the route."
     return (
-        f"Check that its program serves {protocol} on port {route.port}, and not only on 127.0.0.1. {hint} "
+        f"Check that its application serves {protocol} on port {route.port}, and not only on 127.0.0.1. {hint} "
         "Otherwise, `orch doctor network` tests the network between the nodes."
     )
 
@@ -198,7 +198,7 @@ def _pod_names(snapshot: Snapshot, service: Service) -> list[str]:
 
 
 def _is_due_to_node(route: FailingRoute) -> bool:
-    """A program's own errors depend on what is asked, even if all those requests come through one node."""
+    """An application's own errors depend on what is asked, even if all those requests come through one node."""
     return bool(route.node_id) and route.cause != FailingRoute.CAUSE_ERROR_STATUS
 
 

@@ -94,13 +94,15 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
         return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", "")
     if status.state == types.TASK_STATE_COMPLETE:
         summary = "keeps exiting" if is_repeated else "has exited"
-        advice = "Keep the program in the foreground. If it is meant to end, set its restart condition to on-failure."
+        advice = (
+            "Keep the application in the foreground. If it is meant to end, set its restart condition to on-failure."
+        )
         return Finding("crash", summary, cause, advice, _logs_command(service))
     return crash(service, cause, is_repeated=is_repeated)
 
 
 def crash(service: Service, cause: str, *, is_repeated: bool) -> Finding:
-    """Describes a program that ends with an error."""
+    """Describes an application that ends with an error."""
     summary = "keeps crashing" if is_repeated else "has just crashed"
     advice = "Find the error in its output. It is restarted meanwhile."
     return Finding("crash", summary, cause, advice, _logs_command(service))
@@ -108,7 +110,7 @@ def crash(service: Service, cause: str, *, is_repeated: bool) -> Finding:
 
 def unhealthy(service: Service, cause: str) -> Finding:
     """Describes a failing health check."""
-    advice = "Check the program and its healthcheck."
+    advice = "Check the application and its healthcheck."
     return Finding("health", "fails its health check", cause, advice, _logs_command(service))
 
 

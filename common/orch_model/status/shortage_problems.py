@@ -29,7 +29,7 @@ _ASK_ADMIN: Final = "Ask an admin to make room on the node."
 _STATS: Final = "orch stats --no-stream"
 _SEARCH: Final = "Find the files on that host with `{du}`, and delete some or enlarge the disk."
 _ANY_DISK: Final = _Wording("other data", "Delete what is not needed, or enlarge the disk.")
-_ANY_MEMORY: Final = _Wording("other programs", "Stop what is not needed, or give the node more memory.", _STATS)
+_ANY_MEMORY: Final = _Wording("other processes", "Stop what is not needed, or give the node more memory.", _STATS)
 _WORDINGS: Final = {
     "volume": _Wording(
         "volume", "Delete files in the volume, enlarge the disk, or run `orch volume move {name} NODE`."
@@ -62,7 +62,7 @@ _WORDINGS: Final = {
     ),
     "container": _Wording("container", "Stop {name}, limit its memory, or give the node more memory.", _STATS),
     "processes": _Wording(
-        "programs outside containers",
+        "processes outside containers",
         "Find them on that host with `ps aux --sort=-rss`, or give the node more memory.",
         "orch node inspect {node}",
     ),

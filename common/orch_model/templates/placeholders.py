@@ -1,7 +1,7 @@
 """Placeholders such as ``{{.Task.Slot}}`` in host names, environment values and mounts.
 
 The names follow Swarm (``docker service create``, "Create services using templates"). Any other text in double braces
-is left unchanged, since it may be meant for the program itself.
+is left unchanged, since it may be meant for the application itself.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _render(text: str, lookup: Lookup) -> str | None:
 
 
 def _fill(text: str, lookup: Lookup) -> str:
-    """Renders a template. If some braces are meant for the program, replaces only the simple placeholders."""
+    """Renders a template. If some braces are meant for the application, replaces only the simple placeholders."""
     rendered = _render(text, lookup)
     if rendered is not None:
         return rendered
@@ -92,7 +92,7 @@ def _fill(text: str, lookup: Lookup) -> str:
 def first_unknown_placeholder(text: str) -> str:
     """Returns the first invalid Node, Service or Task placeholder in ``text``, or an empty string.
 
-    Other text in double braces belongs to the program and is ignored.
+    Other text in double braces belongs to the application and is ignored.
     """
     if _render(text, lambda _kind, _name: "") is not None:
         return ""

@@ -1,4 +1,4 @@
-"""Detects published ports that are used by orch itself, by other services or by programs on the nodes."""
+"""Detects published ports that are used by orch itself, by other services or by processes on the nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from orch_rpc.errors import FailedPrecondition
 from orch_support.text import first_few
 
 ROUTE_PORTS: Final = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
-#: A node chooses the text that describes a program.
+#: A node chooses the text that describes a process.
 _HOLDER_LENGTH: Final = 64
 
 
@@ -161,7 +161,7 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
         Warnings about addresses that no node currently has, and ingress ports that some nodes cannot open.
 
     Raises:
-        FailedPrecondition: a program uses an ingress port on a manager, or any port on every node.
+        FailedPrecondition: a process uses an ingress port on a manager, or any port on every node.
     """
     if not desired:
         return []
@@ -171,12 +171,12 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
     for number, (service, port) in enumerate(desired):
         name = port_name(port)
         is_ingress = port.mode != PublishMode.PUBLISH_MODE_HOST
-        if programs := describe_programs(responses, number):
-            reason = f"service {service}: port {name} is taken by {programs}"
+        if processes := describe_processes(responses, number):
+            reason = f"service {service}: port {name} is taken by {processes}"
             if is_blocked(responses, number, needed_on=nodes if is_ingress else ()):
-                raise FailedPrecondition(what, reason, "publish another port, or stop that program")
+                raise FailedPrecondition(what, reason, "publish another port, or stop that process")
             if is_ingress:
-                warnings.append(f"{reason}; it is not published there until that program stops")
+                warnings.append(f"{reason}; it is not published there until that process stops")
         if responses and all(answer.result.ports_try.probes[number].lacks_address for answer in responses):
             warnings.append(
                 f"service {service}: no node has {port.host_ip}, the address that port {name} is published on"
@@ -191,7 +191,7 @@ async def try_ports(calls: NodeCallClient, nodes: Sequence[Node], ports: Sequenc
 
 
 def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Iterable[Node]) -> bool:
-    """Returns whether programs have a port on all nodes that have answered, or on a manager that needs it.
+    """Returns whether processes have a port on all nodes that have answered, or on a manager that needs it.
 
     A worker speaks only for itself. Otherwise a compromised one could refuse every port for the whole cluster.
     """
@@ -204,8 +204,8 @@ def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Itera
     return any(probe.holder for node_id, probe in concerned.items() if node_id in managers)
 
 
-def describe_programs(answers: Sequence[NodeResponse], number: int) -> str:
-    """Describes the programs that have a port, if any."""
+def describe_processes(answers: Sequence[NodeResponse], number: int) -> str:
+    """Describes the processes that have a port, if any."""
     holders = [
         f"{probe.holder[:_HOLDER_LENGTH]} on node {answer.node_hostname}"
         for answer in answers

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from orch_manager.admission.ports import (
     ROUTE_PORTS,
-    describe_programs,
+    describe_processes,
     has_routes,
     is_blocked,
     is_route_port,
@@ -107,9 +107,9 @@ def _node_warnings(nodes: Sequence[Node], route: str, what: str) -> list[str]:
 async def check_proxy_ports(
     reader: StoreReader, calls: NodeCallClient, specs: Iterable[ServiceSpec], what: str
 ) -> None:
-    """Refuses the first routes if a program holds port 80 or 443 on all ingress nodes or a manager among them.
+    """Refuses the first routes if a process holds port 80 or 443 on all ingress nodes or a manager among them.
 
-    A worker also reports such a program in its description, so `check_route_nodes` warns about it.
+    A worker also reports such a process in its description, so `check_route_nodes` warns about it.
     """
     first = next((route_name(route) for spec in specs for route in spec.endpoint.routes), "")
     if not first or has_routes(reader):
@@ -120,8 +120,8 @@ async def check_proxy_ports(
     answers = await try_ports(calls, nodes, ports)
     for number, port in enumerate(ROUTE_PORTS):
         if is_blocked(answers, number, needed_on=nodes):
-            holders = describe_programs(answers, number)
-            advice = "stop that program, or leave its node out: orch cluster update --ingress-constraint"
+            holders = describe_processes(answers, number)
+            advice = "stop that process, or leave its node out: orch cluster update --ingress-constraint"
             raise FailedPrecondition(
                 what, f"routes need port {port}/tcp, which is taken by {holders}", advice, route=first
             )

@@ -401,15 +401,15 @@ def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: i
 def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
     old_replicas, new_replicas = old.mode.replicated.replicas, new.mode.replicated.replicas
     old_image, new_image = old.task.container.image, new.task.container.image
-    is_same_program = effects.is_same_program(old, new)
+    is_same_task_spec = effects.is_same_task_spec(old, new)
     if old_replicas != new_replicas:
         reason = f"from {old_replicas} to {new_replicas}"
         if target := sidecar_target(new.task):
             reason += f", with its main service {target}"
         yield _Fact(CHANGE, "scaled", reason)
-    if old.task.force_update != new.task.force_update and is_same_program:
+    if old.task.force_update != new.task.force_update and is_same_task_spec:
         yield _Fact(CHANGE, "restarted")
-    elif old_replicas == new_replicas or not is_same_program:
+    elif old_replicas == new_replicas or not is_same_task_spec:
         yield _Fact(CHANGE, "updated", f"image {new_image}, was {old_image}" if old_image != new_image else "")
 
 

@@ -34,7 +34,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     note_last_route(edited, service, now_ms)
     edited.idle_since_unix_ms = 0  # only tasks can show that the change works
     if spec.mode != service.spec.mode:
-        edited.scaled = effects.is_same_program(service.spec, spec)
+        edited.scaled = effects.is_same_task_spec(service.spec, spec)
     if is_job(service):
         edited.is_skipped = False
         edited = _with_changed_job(edited, service, now_ms)
@@ -52,7 +52,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     keep_entrances(edited, service)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     replaces_tasks = effects.replaces_tasks(service.spec, spec)
-    if replaces_tasks or not effects.is_same_program(service.spec, spec):
+    if replaces_tasks or not effects.is_same_task_spec(service.spec, spec):
         edited.rolls_with_pod = replaces_tasks and bool(sidecar_target(spec.task))
     returns_to_stable = has_fallback(service) and edited.revision == service.stable_revision
     if is_rollback or returns_to_stable:  # a rollback waits for no dependency
@@ -151,14 +151,14 @@ def _route_targets(spec: ServiceSpec) -> set[tuple[int, int]]:
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
     """Lets a return to the stable version keep its tasks, although the canaries have been restarted."""
-    if has_canary(service) and effects.is_same_program(service.previous.spec, spec):
+    if has_canary(service) and effects.is_same_task_spec(service.previous.spec, spec):
         spec = copy_spec(spec)
         spec.task.force_update = service.previous.spec.task.force_update
     return spec
 
 
 def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> CanaryStage.ValueType:
-    """Stops the update from `service` to `edited` at canaries if it tries another program than the last that ran."""
+    """Stops the update from `service` to `edited` at canaries if it tries another task spec than the last that ran."""
 
     def differs(other: ServiceSpec) -> bool:
         """Returns whether the new spec needs more than a restart or new limits."""

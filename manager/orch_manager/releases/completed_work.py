@@ -1,7 +1,7 @@
 """A rollback does not repeat work that is done: an earlier migration must not meet a later schema.
 
 A job is known by its mode. A one-shot task looks like a server until it completes, so that fact is stored.
-A server may exit with 0 too, so the fact is withdrawn if the same program later stays up.
+A server may exit with 0 too, so the fact is withdrawn if the same application later stays up.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:
 
 
 def counts_as_server_ms(service: Service, tasks: Sequence[Task]) -> int | None:
-    """Returns when a program that has once completed will have stayed up for too long. None unless it runs."""
+    """Returns when an application that has once completed will have stayed up for too long. None unless it runs."""
     running = (task for task in tasks if task_states.is_serving(task) and belongs_to(task, service))
     return min((task.running_since_unix_ms + defaults.DEPLOY_ONE_SHOT_WAIT_MS for task in running), default=None)
 
 
 def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
-    """Returns whether a spec is a job without a schedule, or a program that its service has run to completion."""
+    """Returns whether a spec is a job without a schedule, or an application that its service has run to completion."""
     if spec.mode.WhichOneof("mode") in JOB_MODES:
         return not spec.HasField("schedule")
     if current is None:

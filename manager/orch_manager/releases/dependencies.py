@@ -139,8 +139,8 @@ def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness
 
 
 def _is_unproven_addition(other: Service, job: Service) -> bool:
-    """Returns whether a job's program has run without this new service, which is usually a renamed dependency."""
-    if other.HasField("stable_revision") or not effects.is_same_program(job.previous.spec, job.spec):
+    """Returns whether a job's task spec has run without this new service, which is usually a renamed dependency."""
+    if other.HasField("stable_revision") or not effects.is_same_task_spec(job.previous.spec, job.spec):
         return False
     return all(each.service != other.spec.annotations.name for each in job.previous.spec.depends_on)
 

@@ -102,7 +102,7 @@ def _adopt_update_settings(pod: Sequence[Member]) -> None:
 
 
 def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
-    """Returns the present or the previous pod version if it has these programs, and otherwise a new one."""
+    """Returns the present or the previous pod version if it has these task specs, and otherwise a new one."""
     stored = [(spec, current) for spec, current in pod if current is not None]
     if not stored:
         return 0
@@ -133,12 +133,12 @@ def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool
 
 
 def _is_in_version(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
-    """Returns whether a spec has the program that its service has in a pod version."""
+    """Returns whether a spec has the task spec that its service has in a pod version."""
     old = service.spec if pod_version(service) == number else service.previous.spec
     new = copy_spec(spec)
     new.task.pod_version = number
     new.task.force_update = old.task.force_update
-    return not effects.replaces_tasks(old, new) if may_adjust else effects.is_same_program(old, new)
+    return not effects.replaces_tasks(old, new) if may_adjust else effects.is_same_task_spec(old, new)
 
 
 def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list[Member]:

@@ -120,8 +120,8 @@ def note_lost(slot: Slot, edited: Service) -> None:
 
 def takes_volumes(slot: Slot, service: Service) -> bool:
     """Returns whether a new task of the latest revision makes a slot one that `is_lost`."""
-    is_new_program = has_fallback(service) and service.spec_version != service.previous.spec_version
-    if not is_new_program or is_job(service):
+    is_new_task_spec = has_fallback(service) and service.spec_version != service.previous.spec_version
+    if not is_new_task_spec or is_job(service):
         return False
     if service.spec.update.order == UPDATE_ORDER_START_FIRST:
         return False  # the user lets both revisions use the same files

@@ -1,6 +1,6 @@
 """Makes the revisions of a service, and decides which earlier one it keeps.
 
-- A change of the program (all that replaces, resizes or moves tasks) makes a new revision.
+- A change of the task spec (all that replaces, resizes or moves tasks) makes a new revision.
 - A second new revision replaces the first, and never the stable revision.
 - A change in place to the stable revision makes a revision that is stable at once, since it takes over running tasks.
 - Settings and routes make no revision. If they change after a release has succeeded, they survive its rollback.
@@ -41,15 +41,15 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
     """Returns a copy of a service with a new spec, and with the revisions that follow from that."""
     old = service.spec
     edited = copy_of(service)
-    is_new_program = not effects.is_same_program(old, spec)
-    if is_new_program and _counts_as_succeeded(service):
+    is_new_task_spec = not effects.is_same_task_spec(old, spec)
+    if is_new_task_spec and _counts_as_succeeded(service):
         edited.stable_revision = service.revision
     has_succeeded = is_stable(service) or _is_monitored(service)
     is_settled = has_succeeded and service.update_status.state not in UNFINISHED
 
-    if is_new_program and has_fallback(edited) and effects.is_same_program(service.previous.spec, spec):
+    if is_new_task_spec and has_fallback(edited) and effects.is_same_task_spec(service.previous.spec, spec):
         return_to_stable(edited)
-    elif is_new_program:
+    elif is_new_task_spec:
         _add_new_revision(edited)
     elif _is_rollback_step(old, spec) and is_settled:
         _replace_in_place(edited)
@@ -57,7 +57,7 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
         if has_succeeded:  # otherwise the change is part of the new revision
             _carry_over(old, spec, edited.previous.spec)
     elif spec != old and spec.task.force_update == old.task.force_update:
-        # There is no earlier program, so a rollback may as well undo this change, as it does in Swarm.
+        # There is no earlier task spec, so a rollback may as well undo this change, as it does in Swarm.
         _replace_in_place(edited)
     edited.spec.CopyFrom(spec)
     return edited
@@ -90,7 +90,7 @@ def _counts_as_succeeded(service: Service) -> bool:
         return False  # it may have come with a new revision, and must not enter the stable pods
     if service.evaluation.giver_id or any(each.is_standby for each in service.entrances):
         return False  # the service that it is to succeed has the stable revision
-    is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
+    is_first = not service.HasField("previous") or effects.is_same_task_spec(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
     has_failed = service.rollout_phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
     return is_first and not (has_failed or is_waiting(service) or service.evaluation.cause == CAUSE_RESTARTING)
@@ -155,14 +155,14 @@ def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) 
 
 
 def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Keeps the target's own port and protocol where the release changed them, because they belong to the program."""
+    """Keeps the target's own port and protocol where the release changed them, because they belong to the task spec."""
 
     def by_name(spec: ServiceSpec) -> dict[str, Route]:
         return {route_name(route): route for route in copy_spec(spec).endpoint.routes}
 
     before, after, routes = by_name(old), by_name(new), by_name(target)
     pairs = [(route, routes[name]) for name, route in before.items() if name in routes and routes[name].port]
-    # For each port of the present program, the one on which the target's program listens instead.
+    # For each port of the present task spec, the one on which the target's task spec listens instead.
     ports = {present.port: own.port for present, own in pairs}
     protocols = {(present.port, present.protocol): own.protocol for present, own in pairs}
     for name, route in after.items():

@@ -46,7 +46,7 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
     if not can_roll_back(service):
         raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
     spec = copy_spec(service.previous.spec)
-    if effects.is_same_program(spec, service.spec):
+    if effects.is_same_task_spec(spec, service.spec):
         spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone
     spec.mode.CopyFrom(service.spec.mode)
     if spec == service.spec:

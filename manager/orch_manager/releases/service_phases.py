@@ -54,7 +54,7 @@ def record_rollout_status(
     edited = copy_of(service)
     is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.rollout_phase != status.phase
     if is_new_failure and _others_are_starting(transaction, service):
-        # Many programs exit until their database is up, so the crashes so far do not count.
+        # Many applications exit until their database is up, so the crashes so far do not count.
         edited.evaluation.excused_until_unix_ms = transaction.now_unix_ms
         status = judge(replace(evidence, service=edited))
     if status.phase in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
@@ -69,7 +69,7 @@ def record_rollout_status(
     if status.cause != service.evaluation.cause:
         edited.evaluation.cause = status.cause
         edited.evaluation.task_id = status.task_id
-    # A service without tasks succeeds, but that says nothing about its programs.
+    # A service without tasks succeeds, but that says nothing about its applications.
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
     if status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and can_become_stable:
         edited.stable_revision = service.revision

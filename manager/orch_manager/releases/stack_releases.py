@@ -53,9 +53,9 @@ def last_that_ran(stack: Stack, new: StackRelease | None = None) -> StackRelease
 
 
 def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[StackRelease]:
-    """Returns the releases that ran, except those with a program that has only had 0 replicas.
+    """Returns the releases that ran, except those with a task spec that has only had 0 replicas.
 
-    Such a program matters only if its service has replicas in `latest`, because a rollback may keep that count.
+    Such a task spec matters only if its service has replicas in `latest`, because a rollback may keep that count.
     """
     ran = list(filter(release_has_run, releases))
     wanted = {spec.annotations.name for spec in latest.spec.services if not _is_stopped(spec)}
@@ -68,7 +68,7 @@ def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[Stac
         name = spec.annotations.name
         if not _is_stopped(spec) or name not in wanted:
             return False
-        return not any(effects.is_same_program(spec, other) for other in tried.get(name, ()))
+        return not any(effects.is_same_task_spec(spec, other) for other in tried.get(name, ()))
 
     return [release for release in ran if not any(map(is_untried, release.spec.services))]
 
@@ -108,7 +108,7 @@ def choose_release(
 
 
 def undone_rollback(stack: Stack, target: StackRelease) -> str:
-    """Returns the name of a service that has been rolled back from its program in `target`, or an empty string."""
+    """Returns the name of a service that has been rolled back from its task spec in `target`, or an empty string."""
     if stack.current.phase in UNSUCCESSFUL:
         return ""
     restored = _specs_by_name(target)
@@ -117,8 +117,8 @@ def undone_rollback(stack: Stack, target: StackRelease) -> str:
             continue
         present, abandoned = _specs_by_name(release), _specs_by_name(before)
         for name in sorted(present.keys() & abandoned.keys() & restored.keys()):
-            was_rolled_back = not effects.is_same_program(abandoned[name], present[name])
-            if was_rolled_back and effects.is_same_program(abandoned[name], restored[name]):
+            was_rolled_back = not effects.is_same_task_spec(abandoned[name], present[name])
+            if was_rolled_back and effects.is_same_task_spec(abandoned[name], restored[name]):
                 return name
     return ""
 

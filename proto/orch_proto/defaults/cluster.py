@@ -118,7 +118,7 @@ ASSIGNMENT_BATCH_CHANGES: Final = _group.add("changes in one assignment message"
 DESCRIPTION_REFRESH_MS: Final = _group.add("node description refresh", 20_000, "ms", "default", "as in Swarm")
 NODE_CHECK_INTERVAL_MS: Final = _group.add("node health check interval", 2_000, "ms", "default", "cheap when idle")
 STALLED_STREAM_MS: Final = _group.add(
-    "wait for a stalled copy or forwarded connection", 300_000, "ms", "limit", "outlasts a busy program"
+    "wait for a stalled copy or forwarded connection", 300_000, "ms", "limit", "outlasts a busy application"
 )
 NODE_DEVICES: Final = _group.add("CDI device names on a node", 512, "count", "limit", "8 GPUs in 7 slices have 113")
 DEVICE_HOOK_TIMEOUT_MS: Final = _group.add(

@@ -35,7 +35,7 @@ def _configure_exec(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "target", metavar="SERVICE|TASK", help="task name (web.2), task ID, or a service for its first task"
     )
-    parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments")
+    parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the command and its arguments")
 
 
 async def _run_exec(arguments: argparse.Namespace) -> int:

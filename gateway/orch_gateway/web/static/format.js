@@ -51,7 +51,7 @@ const collator = new Intl.Collator("en", { numeric: true });
 /** The link to a view: `link("services", name)`. */
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 
-/** A program's output without its colours. Characters that would hide or reorder text become visible. */
+/** A process's output without its colours. Characters that would hide or reorder text become visible. */
 export function plain(text) {
   const visible = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
   return text.replace(ESCAPE_SEQUENCE, "").replace(/\r\n/g, "\n").replace(CONTROL_CHARACTER, visible);

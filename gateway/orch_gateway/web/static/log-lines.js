@@ -9,7 +9,7 @@ export const KEPT = 2000;
 const DRAW_MS = 250;
 const RETRY_MS = 3000;
 const FINAL_ERRORS = ["NotFound", "PermissionDenied", "InvalidArgument"];
-// Many programs write everything to standard error, so only the words tell.
+// Many applications write everything to standard error, so only the words tell.
 const ERROR = /\b(error|fatal|panic|crit|critical|emerg|traceback)\b(?!"?[=:] ?(null|nil|false|0|"")(\W|$))/i;
 const EXCEPTION = /[a-z](Error|Exception)\b|\b(ERR|FTL)\b/;
 const WARNING = /\b(warn|warning|wrn)\b/i;

@@ -42,7 +42,7 @@ function openTerminal(element, closed, { onLeave, screenReaderMode }) {
     fontSize: 13,
     minimumContrastRatio: 4.5,
     screenReaderMode,
-    linkHandler: { activate() {} }, // a program's output must not open pages
+    linkHandler: { activate() {} }, // a process's output must not open pages
     theme: { background: "#15181b", foreground: "#e4e7ea" },
   });
   const fit = new FitAddon();

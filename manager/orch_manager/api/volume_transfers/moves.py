@@ -240,7 +240,7 @@ class Move(Transfer):
         await copy.reader.reports.get()  # the empty report that ends the call
         if not original.fingerprint or written.fingerprint != original.fingerprint:
             why = f"the copy on {self._name(plan.target)} differs from the original, so it was discarded"
-            raise FailedPrecondition(plan.what, why, "check both disks, and that no other program writes to the volume")
+            raise FailedPrecondition(plan.what, why, "check both disks, and that no other process writes to the volume")
         return written.size_bytes
 
     async def _names_for_kept(self, volumes: Sequence[str], target: str) -> dict[str, str]:

@@ -258,7 +258,7 @@ class Transfer(ABC):
             raise FailedPrecondition(plan.what, why, FORCE_ADVICE)
 
     async def _stop_mounting_tasks(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
-        """Holds the copies, and waits until no program on a reachable node has them mounted."""
+        """Holds the copies, and waits until no process on a reachable node has them mounted."""
         replaced = await self._holds.take(plan, operation_id)
         clock = self._leader.registry.clock
         if replaced:

@@ -279,7 +279,7 @@ def _final_status(
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
     if is_judged_by_requests(context.service):
         since_ms = max(since_ms, context.leader_since_ms)  # the counts of the last leader are gone
-    # The update also lasts until the old programs have exited, but one that cannot be killed must not prolong it.
+    # The update also lasts until the old processes have exited, but one that cannot be killed must not prolong it.
     stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))
     end_ms = since_ms + max([monitor_ms(config), *map(restart.stop_wait_ms, stopping)])
     if waits_until(end_ms, context, decisions):

@@ -20,7 +20,7 @@ from orch_proto.objects_pb2 import Service
 
 
 def changes_nodes(service: Service) -> bool:
-    """Returns whether the new revision of a global service has another program, and other constraints."""
+    """Returns whether the new revision of a global service has another task spec, and other constraints."""
     if not (is_global(service) and shares_slots(service)) or service.spec_version == service.previous.spec_version:
         return False  # a constraint alone applies at once: that is how Swarm's users stop a global service
     return constraints_of(service.spec.task) != constraints_of(service.previous.spec.task)

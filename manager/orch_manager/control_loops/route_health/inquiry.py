@@ -88,7 +88,7 @@ class Inquiry:
             return
         all_accept = all(_ACCEPTS in (probe.findings or ()) for probe in answered)
         self._accepting_since_s = min(self._accepting_since_s, now_s) if all_accept else math.inf
-        # A program that has just begun to listen accepts connections too. Only later errors point to the network.
+        # An application that has just begun to listen accepts connections too. Only later errors point to the network.
         if last_bad_s < self._accepting_since_s + _LATE_S and self.conclusion.finding != _ACCEPTS:
             cut_off = ()
         found = _conclude(route, answered, cut_off)

@@ -128,7 +128,7 @@ def test_forwards_are_reconciled(api: tuple[Path, Slirp]) -> None:
 def test_refused_port_is_explained() -> None:
     """A port below 1024 needs root. A higher port is probably in use."""
     assert "need root" in ports.refusal_reason(("tcp", "0.0.0.0", 80), "failed")
-    assert "another program" in ports.refusal_reason(("tcp", "0.0.0.0", 8080), "failed")
+    assert "another process" in ports.refusal_reason(("tcp", "0.0.0.0", 8080), "failed")
 
 
 def test_missing_slirp_raises_os_error(tmp_path: Path) -> None:
