@@ -20,7 +20,7 @@ from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
 from orch._datastore import Datastore
-from orch._deployments import Deployment, ServiceVersion, StackHold, StackRemoval
+from orch._deployments import Deployment, ServiceVersion, StackRemoval, StackStateChange
 from orch._dial_stdio import dial_stdio
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import Images
@@ -152,8 +152,8 @@ __all__ = [
     "Severity",
     "Snapshot",
     "StackFileError",
-    "StackHold",
     "StackRemoval",
+    "StackStateChange",
     "Stacks",
     "StatsSample",
     "Step",

@@ -43,7 +43,7 @@ class Deployment:
 
 
 @dataclass(frozen=True)
-class StackHold:
+class StackStateChange:
     """A stop or start that the cluster has stored. The tasks may not have followed yet."""
 
     #: The stack's name.

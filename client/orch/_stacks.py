@@ -27,8 +27,8 @@ from orch._convergence.wait import (
 from orch._deployments import (
     Deployment,
     ServiceVersion,
-    StackHold,
     StackRemoval,
+    StackStateChange,
     deployment_of,
     latest_deployment,
     service_version,
@@ -61,10 +61,10 @@ from orch_proto.control_pb2 import (
     DiffStackRequest,
     DiffStackResponse,
     Grant,
-    HoldStackRequest,
     ObjectChange,
     PlanStackResponse,
     RemoveStackRequest,
+    SetStackStoppedRequest,
     StackRollback,
     StackVolume,
 )
@@ -384,45 +384,51 @@ class Stacks(Objects[Stack]):
         ]
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
 
-    async def stop(self, name: str, *services: str, wait: bool = True) -> StackHold:
-        """Holds a stack at zero tasks until `start`. Deploys, schedules, requests and autoscaling start nothing.
+    async def stop(self, name: str, *services: str, wait: bool = True) -> StackStateChange:
+        """Stops a stack's tasks until `start`. Deploys, schedules, requests and autoscaling start nothing.
 
         Args:
             name: the stack's name.
             *services: only these services and their pods, named with or without the stack's prefix.
-            wait: return only when `follow_hold` has ended.
+            wait: return only when `follow_state_change` has ended.
 
         Raises:
             NotFound: there is no such stack or service.
             NotConvergedError: the wait has failed or timed out.
         """
-        return await self._hold(HoldStackRequest(name=name, services=services, stop=True), wait=wait)
+        return await self._set_stopped(SetStackStoppedRequest(name=name, services=services, stop=True), wait=wait)
 
-    async def start(self, name: str, *services: str, wait: bool = True) -> StackHold:
+    async def start(self, name: str, *services: str, wait: bool = True) -> StackStateChange:
         """Ends a `stop`, which has the same arguments and errors. What was deployed meanwhile is released now."""
-        return await self._hold(HoldStackRequest(name=name, services=services), wait=wait)
+        return await self._set_stopped(SetStackStoppedRequest(name=name, services=services), wait=wait)
 
-    async def plan_hold(self, name: str, *, stop: bool) -> PlanStackResponse:
+    async def plan_stop_or_start(self, name: str, *, stop: bool) -> PlanStackResponse:
         """Returns what the `stop` or the `start` of a whole stack would change."""
-        request = HoldStackRequest(name=name, stop=stop)
+        request = SetStackStoppedRequest(name=name, stop=stop)
         with rpc_errors(f"plan the {'stop' if stop else 'start'} of the stack {name}"):
-            return await self._connection.control.PlanHold(request, timeout=APPLY_TIMEOUT_S)
+            return await self._connection.control.PlanSetStackStopped(request, timeout=APPLY_TIMEOUT_S)
 
-    def follow_hold(self, hold: StackHold, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
+    def follow_state_change(
+        self, change: StackStateChange, *, timeout_s: float = WAIT_TIMEOUT_S
+    ) -> AsyncGenerator[Progress]:
         """Yields progress until stopped services have exited, or started ones have converged, as `wait` does."""
-        goal = Goal(hold.services, hold.started_at_unix_ms)
-        filters = as_filters(stack=[hold.id, hold.name])
-        return follow_progress(self._connection, f"the stack {hold.name}", filters, goal, timeout_s=timeout_s)
+        goal = Goal(change.services, change.started_at_unix_ms)
+        filters = as_filters(stack=[change.id, change.name])
+        return follow_progress(self._connection, f"the stack {change.name}", filters, goal, timeout_s=timeout_s)
 
-    async def _hold(self, request: HoldStackRequest, *, wait: bool) -> StackHold:
+    async def _set_stopped(self, request: SetStackStoppedRequest, *, wait: bool) -> StackStateChange:
         started_at_unix_ms = now_unix_ms()
         name = request.name
         with rpc_errors(f"{'stop' if request.stop else 'start'} the stack {name}"):
-            response = await self._connection.control.HoldStack(request, timeout=APPLY_TIMEOUT_S)
-        hold = StackHold(name, response.stack_id, tuple(response.services), tuple(response.changed), started_at_unix_ms)
+            response = await self._connection.control.SetStackStopped(request, timeout=APPLY_TIMEOUT_S)
+        change = StackStateChange(
+            name, response.stack_id, tuple(response.services), tuple(response.changed), started_at_unix_ms
+        )
         if wait:
-            await require_converged(self.follow_hold(hold), f"the stack {name}", f"orch stack ps {name} --no-trunc")
-        return hold
+            await require_converged(
+                self.follow_state_change(change), f"the stack {name}", f"orch stack ps {name} --no-trunc"
+            )
+        return change
 
     async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
         """Removes a stack with its services, networks, secrets and configs. Volumes are kept: see `remove_volumes`.

@@ -285,7 +285,7 @@ def scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
     )
 
 
-def hold_stack(request: control.HoldStackRequest, _find: Finder) -> AuditAction:
+def stop_or_start_stack(request: control.SetStackStoppedRequest, _find: Finder) -> AuditAction:
     """Describes the stop or start of a stack, or of some of its services."""
     stack = f"stack {request.name}"
     names = request.services[:_MOST_NAMES]
@@ -445,9 +445,9 @@ def plan_update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     return _planned(update(request, find))
 
 
-def plan_hold(request: control.HoldStackRequest, find: Finder) -> AuditAction:
-    """Describes the dry run of `hold_stack`."""
-    return _planned(hold_stack(request, find))
+def plan_stop_or_start(request: control.SetStackStoppedRequest, find: Finder) -> AuditAction:
+    """Describes the dry run of `stop_or_start_stack`."""
+    return _planned(stop_or_start_stack(request, find))
 
 
 def plan_removal(request: control.RemoveRequest, find: Finder) -> AuditAction:

@@ -626,7 +626,7 @@ class PlanStackResponse(_message.Message):
 Global___PlanStackResponse: _TypeAlias = PlanStackResponse  # noqa: Y015
 
 @_typing.final
-class HoldStackRequest(_message.Message):
+class SetStackStoppedRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -652,10 +652,10 @@ class HoldStackRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HoldStackRequest: _TypeAlias = HoldStackRequest  # noqa: Y015
+Global___SetStackStoppedRequest: _TypeAlias = SetStackStoppedRequest  # noqa: Y015
 
 @_typing.final
-class HoldStackResponse(_message.Message):
+class SetStackStoppedResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STACK_ID_FIELD_NUMBER: _builtins.int
@@ -683,7 +683,7 @@ class HoldStackResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HoldStackResponse: _TypeAlias = HoldStackResponse  # noqa: Y015
+Global___SetStackStoppedResponse: _TypeAlias = SetStackStoppedResponse  # noqa: Y015
 
 @_typing.final
 class RemoveStackRequest(_message.Message):

@@ -66,14 +66,14 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.RemoveStackVolumeRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.StackVolumesResponse.FromString,
                 _registered_method=True)
-        self.HoldStack = channel.unary_unary(
-                '/orch.v1.Control/HoldStack',
-                request_serializer=orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.HoldStackResponse.FromString,
+        self.SetStackStopped = channel.unary_unary(
+                '/orch.v1.Control/SetStackStopped',
+                request_serializer=orch__proto_dot_control__pb2.SetStackStoppedRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.SetStackStoppedResponse.FromString,
                 _registered_method=True)
-        self.PlanHold = channel.unary_unary(
-                '/orch.v1.Control/PlanHold',
-                request_serializer=orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
+        self.PlanSetStackStopped = channel.unary_unary(
+                '/orch.v1.Control/PlanSetStackStopped',
+                request_serializer=orch__proto_dot_control__pb2.SetStackStoppedRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
                 _registered_method=True)
         self.Get = channel.unary_unary(
@@ -362,15 +362,15 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def HoldStack(self, request, context):
+    def SetStackStopped(self, request, context):
         """Stops a stack or some of its services for maintenance, or starts them again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PlanHold(self, request, context):
-        """Performs a dry run of HoldStack.
+    def PlanSetStackStopped(self, request, context):
+        """Performs a dry run of SetStackStopped.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -728,14 +728,14 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_control__pb2.RemoveStackVolumeRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.StackVolumesResponse.SerializeToString,
             ),
-            'HoldStack': grpc.unary_unary_rpc_method_handler(
-                    servicer.HoldStack,
-                    request_deserializer=orch__proto_dot_control__pb2.HoldStackRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.HoldStackResponse.SerializeToString,
+            'SetStackStopped': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetStackStopped,
+                    request_deserializer=orch__proto_dot_control__pb2.SetStackStoppedRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.SetStackStoppedResponse.SerializeToString,
             ),
-            'PlanHold': grpc.unary_unary_rpc_method_handler(
-                    servicer.PlanHold,
-                    request_deserializer=orch__proto_dot_control__pb2.HoldStackRequest.FromString,
+            'PlanSetStackStopped': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanSetStackStopped,
+                    request_deserializer=orch__proto_dot_control__pb2.SetStackStoppedRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
@@ -1152,7 +1152,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def HoldStack(request,
+    def SetStackStopped(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1165,9 +1165,9 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/HoldStack',
-            orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
-            orch__proto_dot_control__pb2.HoldStackResponse.FromString,
+            '/orch.v1.Control/SetStackStopped',
+            orch__proto_dot_control__pb2.SetStackStoppedRequest.SerializeToString,
+            orch__proto_dot_control__pb2.SetStackStoppedResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1179,7 +1179,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def PlanHold(request,
+    def PlanSetStackStopped(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1192,8 +1192,8 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/PlanHold',
-            orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
+            '/orch.v1.Control/PlanSetStackStopped',
+            orch__proto_dot_control__pb2.SetStackStoppedRequest.SerializeToString,
             orch__proto_dot_control__pb2.PlanStackResponse.FromString,
             options,
             channel_credentials,

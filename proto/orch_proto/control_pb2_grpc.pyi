@@ -48,10 +48,10 @@ class ControlStub:
     """Says which volumes may be deleted with a stack, which may be gone already."""
     RemoveStackVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackVolumeRequest, _control_pb2.StackVolumesResponse]
     """Deletes one of them after the stack's removal, unless it must be kept by now."""
-    HoldStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]
+    SetStackStopped: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.SetStackStoppedResponse]
     """Stops a stack or some of its services for maintenance, or starts them again."""
-    PlanHold: _grpc.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.PlanStackResponse]
-    """Performs a dry run of HoldStack."""
+    PlanSetStackStopped: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.PlanStackResponse]
+    """Performs a dry run of SetStackStopped."""
     Get: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]
     List: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]
     Create: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateRequest, _control_pb2.CreateResponse]
@@ -147,10 +147,10 @@ class ControlAsyncStub(ControlStub):
     """Says which volumes may be deleted with a stack, which may be gone already."""
     RemoveStackVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackVolumeRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
     """Deletes one of them after the stack's removal, unless it must be kept by now."""
-    HoldStack: _aio.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]  # type: ignore[assignment]
+    SetStackStopped: _aio.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.SetStackStoppedResponse]  # type: ignore[assignment]
     """Stops a stack or some of its services for maintenance, or starts them again."""
-    PlanHold: _aio.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
-    """Performs a dry run of HoldStack."""
+    PlanSetStackStopped: _aio.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
+    """Performs a dry run of SetStackStopped."""
     Get: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]  # type: ignore[assignment]
     Create: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateRequest, _control_pb2.CreateResponse]  # type: ignore[assignment]
@@ -281,20 +281,20 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Deletes one of them after the stack's removal, unless it must be kept by now."""
 
     @_abc_1.abstractmethod
-    def HoldStack(
+    def SetStackStopped(
         self,
-        request: _control_pb2.HoldStackRequest,
+        request: _control_pb2.SetStackStoppedRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.HoldStackResponse, _abc.Awaitable[_control_pb2.HoldStackResponse]]:
+    ) -> _typing.Union[_control_pb2.SetStackStoppedResponse, _abc.Awaitable[_control_pb2.SetStackStoppedResponse]]:
         """Stops a stack or some of its services for maintenance, or starts them again."""
 
     @_abc_1.abstractmethod
-    def PlanHold(
+    def PlanSetStackStopped(
         self,
-        request: _control_pb2.HoldStackRequest,
+        request: _control_pb2.SetStackStoppedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
-        """Performs a dry run of HoldStack."""
+        """Performs a dry run of SetStackStopped."""
 
     @_abc_1.abstractmethod
     def Get(

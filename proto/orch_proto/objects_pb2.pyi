@@ -136,7 +136,7 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     WAIT_REASON_SIDECAR_TARGET: _WaitReason.ValueType  # 4
     """The service whose network this one shares was removed."""
     WAIT_REASON_STOPPED_SERVICE: _WaitReason.ValueType  # 10
-    """`orch stack stop` holds the dependency, which may be an indirect one."""
+    """`orch stack stop` has stopped the dependency, which may be an indirect one."""
     WAIT_REASON_START: _WaitReason.ValueType  # 11
     """After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
     WAIT_REASON_DATA: _WaitReason.ValueType  # 5
@@ -154,7 +154,7 @@ WAIT_REASON_STOPPED_ROLLOUT: WaitReason.ValueType  # 3
 WAIT_REASON_SIDECAR_TARGET: WaitReason.ValueType  # 4
 """The service whose network this one shares was removed."""
 WAIT_REASON_STOPPED_SERVICE: WaitReason.ValueType  # 10
-"""`orch stack stop` holds the dependency, which may be an indirect one."""
+"""`orch stack stop` has stopped the dependency, which may be an indirect one."""
 WAIT_REASON_START: WaitReason.ValueType  # 11
 """After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
 WAIT_REASON_DATA: WaitReason.ValueType  # 5
@@ -1343,7 +1343,7 @@ class Service(_message.Message):
     is_skipped: _builtins.bool
     """A rollback has restored this job or one-shot task. It counts as completed, and gets no tasks."""
     stopped_since_unix_ms: _builtins.int
-    """Since when `orch stack stop` has held it at zero tasks, or 0. Its spec keeps the replica count."""
+    """When `orch stack stop` stopped it, or 0. Its spec keeps the replica count."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property

@@ -33,7 +33,11 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
         has_ready_canaries = progress.canaries is not None and progress.status is ServiceConvergence.CONVERGED
         if is_behind_canary or has_ready_canaries:
             found[name] = replace(progress, status=ServiceConvergence.AWAITS_PROMOTION)
-        elif name in waiting and wait.reason == WAIT_REASON_STOPPED_SERVICE and _is_held(by_name.get(wait.service)):
+        elif (
+            name in waiting
+            and wait.reason == WAIT_REASON_STOPPED_SERVICE
+            and _is_still_stopped(by_name.get(wait.service))
+        ):
             found[name] = replace(progress, status=ServiceConvergence.BLOCKED)
 
     def pass_on(status: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
@@ -47,7 +51,7 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
     return list(found.values())
 
 
-def _is_held(dependency: Service | None) -> bool:
+def _is_still_stopped(dependency: Service | None) -> bool:
     """Returns False if a dependency is known to have been started, which its dependents learn a moment later."""
     return dependency is None or is_stopped(dependency)
 

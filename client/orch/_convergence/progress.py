@@ -80,7 +80,7 @@ class ServiceProgress:
     is_scheduled: bool = False
     #: Whether a rollback has restored it as completed, without running it again.
     is_skipped: bool = False
-    #: Whether `Stacks.stop` holds it at zero tasks. Its changes have not been tried.
+    #: Whether `Stacks.stop` has stopped it. Its changes have not been tried.
     is_stopped: bool = False
 
     @property

@@ -37,7 +37,7 @@ def desired_tasks(service: Service) -> int | None:
 
 
 def is_stopped(service: Service) -> bool:
-    """Returns whether `orch stack stop` holds the service at zero tasks."""
+    """Returns whether `orch stack stop` has stopped the service."""
     return bool(service.stopped_since_unix_ms)
 
 

@@ -71,7 +71,7 @@ def service_problems(
 
 
 def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields one reminder for each stack with stopped services, so that no hold is forgotten."""
+    """Yields one reminder for each stack with stopped services, so that none is forgotten."""
     by_stack: dict[str, list[Service]] = {}
     for service in snapshot.services.values():
         if is_stopped(service) and not service.pending_delete:
@@ -84,7 +84,7 @@ def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             kind="stack",
             name=stack,
             summary=f"has {counted(len(names), 'stopped service')}",
-            cause=f"orch stack stop holds {first_few(names, _NAMED_SERVICES)}",
+            cause=f"orch stack stop has stopped {first_few(names, _NAMED_SERVICES)}",
             advice=f"When the maintenance is over, run `orch stack start {quote(stack)}`.",
             command=f"orch stack services {quote(stack)}",
             repair=Repair(RepairKind.START_STACK, stack),

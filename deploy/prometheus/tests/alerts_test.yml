@@ -65,9 +65,9 @@ tests:
         values: "0.1+0x30"
       - series: 'orch_service_failing_route_ratio{stack="s", service="s_web", host="bad.test", path="/", instance="m2"}'
         values: "0.1+0x30"
-      - series: 'orch_service_failing_route_ratio{stack="s", service="s_held", host="held.test", path="/", instance="m1"}'
+      - series: 'orch_service_failing_route_ratio{stack="s", service="s_stopped", host="stopped.test", path="/", instance="m1"}'
         values: "1+0x30"
-      - series: 'orch_service_stopped{stack="s", service="s_held"}'
+      - series: 'orch_service_stopped{stack="s", service="s_stopped"}'
         values: "1+0x30"
       - series: 'orch_service_stopped{stack="s", service="s_web"}'
         values: "0+0x30"

@@ -102,10 +102,10 @@ async def remove_node(call: Call, target: Target) -> Proposal:
     )
 
 
-async def hold_stack(call: Call, target: Target, *, stop: bool) -> Proposal:
+async def stop_or_start_stack(call: Call, target: Target, *, stop: bool) -> Proposal:
     """Proposes the stop or the start of all services of a stack."""
     stacks = call.client.stacks
-    plan = await stacks.plan_hold(target.name, stop=stop)
+    plan = await stacks.plan_stop_or_start(target.name, stop=stop)
     return Proposal(
         ["stack", "stop" if stop else "start", target.name],
         plan,

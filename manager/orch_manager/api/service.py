@@ -156,10 +156,12 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return await in_thread(self._store, lambda: diff(self._store, request))
 
-    async def HoldStack(self, request: control.HoldStackRequest, context: _Context) -> control.HoldStackResponse:
+    async def SetStackStopped(
+        self, request: control.SetStackStoppedRequest, context: _Context
+    ) -> control.SetStackStoppedResponse:
         """Stops or starts services of a stack."""
         del context
-        return await self.stacks.hold(request)
+        return await self.stacks.set_stopped(request)
 
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
         """Starts removing a stack."""
@@ -242,10 +244,12 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return await self.objects.plan_update(request)
 
-    async def PlanHold(self, request: control.HoldStackRequest, context: _Context) -> control.PlanStackResponse:
+    async def PlanSetStackStopped(
+        self, request: control.SetStackStoppedRequest, context: _Context
+    ) -> control.PlanStackResponse:
         """Returns what stopping or starting a stack would change."""
         await self._barrier(stale=is_stale(context))
-        return await self.stacks.plan_hold(request)
+        return await self.stacks.plan_stop_or_start(request)
 
     async def PlanNodeRemoval(self, request: control.RemoveRequest, context: _Context) -> control.NodeRemovalPlan:
         """Returns what removing a node would lose."""

@@ -70,7 +70,7 @@ class TeamScope:
         self._checks: dict[type, Callable[[str, Any], None]] = {
             control.ApplyStackRequest: self._apply,
             control.DiffStackRequest: self._named_stack,
-            control.HoldStackRequest: self._named_stack,
+            control.SetStackStoppedRequest: self._named_stack,
             control.RemoveStackRequest: self._named_stack,
             control.CreateRequest: self._create,
             control.UpdateRequest: self._update,
@@ -122,7 +122,7 @@ class TeamScope:
                 raise not_shared(team, name)
 
     def _named_stack(
-        self, team: str, request: control.DiffStackRequest | control.HoldStackRequest | control.RemoveStackRequest
+        self, team: str, request: control.DiffStackRequest | control.SetStackStoppedRequest | control.RemoveStackRequest
     ) -> None:
         self._require_names(team, Stack, [request.name])
 

@@ -376,7 +376,7 @@ class ObjectCollector:
         )
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
-        stopped = GaugeMetricFamily("orch_service_stopped", "1 while orch stack stop holds it.", labels=labels)
+        stopped = GaugeMetricFamily("orch_service_stopped", "1 while it is stopped by orch stack stop.", labels=labels)
         failing = GaugeMetricFamily(
             "orch_service_failing_route_ratio", "Share of errors of a failing route.", labels=[*labels, "host", "path"]
         )

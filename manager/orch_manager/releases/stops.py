@@ -45,7 +45,7 @@ from orch_proto.types_pb2 import (
 
 
 def as_stopped(service: Service, now_ms: int) -> Service:
-    """Returns a copy of a service that is held at zero tasks."""
+    """Returns a copy of a service that is stopped, and so has no tasks."""
     edited = copy_of(service)
     edited.stopped_since_unix_ms = now_ms
     edited.idle_since_unix_ms = 0

@@ -1,4 +1,4 @@
-"""A stack that `orch stack stop` holds, with real nodes and Docker's client."""
+"""A stack that `orch stack stop` has stopped, with real nodes and Docker's client."""
 
 from __future__ import annotations
 

@@ -54,12 +54,14 @@ async def test_a_node_that_is_up_is_not_removed_as_dead(cluster: SimulatedCluste
 async def test_the_plans_of_a_stop_and_a_start_count_the_tasks(cluster: SimulatedCluster) -> None:
     """The start returns to the node with the data."""
     stacks = client(cluster).stacks
-    plan = await stacks.plan_hold("shop", stop=True)
+    plan = await stacks.plan_stop_or_start("shop", stop=True)
     assert [(each.service_name, each.stopped) for each in plan.placements] == [("shop_db", 1)]
     await asyncio.sleep(5)
     assert places(cluster) == ["node2"]
     await stacks.stop("shop", wait=False)
     await asyncio.sleep(15)
     assert repairs(cluster) == {Repair(RepairKind.START_STACK, "shop")}
-    assert not (await stacks.plan_hold("shop", stop=True)).changes
-    assert [dict(each.by_node) for each in (await stacks.plan_hold("shop", stop=False)).placements] == [{"node2": 1}]
+    assert not (await stacks.plan_stop_or_start("shop", stop=True)).changes
+    assert [dict(each.by_node) for each in (await stacks.plan_stop_or_start("shop", stop=False)).placements] == [
+        {"node2": 1}
+    ]

@@ -1,4 +1,7 @@
-"""`orch stack stop` holds whatever happens, and the start continues from there. `Maintain` checks that nothing runs."""
+"""A stopped stack stays stopped whatever happens, and the start continues from there.
+
+`Maintain` checks that nothing runs.
+"""
 
 from __future__ import annotations
 
@@ -160,25 +163,25 @@ def test_a_stopped_migration_is_not_skipped(shape: Shape) -> None:
 class RestSchedule(ops.Operation):
     after_restore: bool = False
 
-    async def _hold(self, world: World, *, is_held: bool) -> None:
+    async def _set_stopped(self, world: World, *, is_stopped: bool) -> None:
         def pause(transaction: Transaction) -> None:
             cluster = transaction.edit(Cluster, "cluster")
-            cluster.backups_paused_since_unix_ms = int(is_held)
+            cluster.backups_paused_since_unix_ms = int(is_stopped)
             transaction.update(cluster)
 
         if self.after_restore:
             await world.store.update(pause, reason="test")
         else:
-            await (world.api.stacks.stop if is_held else world.api.stacks.start)("shop", "report")
+            await (world.api.stacks.stop if is_stopped else world.api.stacks.start)("shop", "report")
 
     async def run(self, world: World) -> None:
-        await self._hold(world, is_held=True)
+        await self._set_stopped(world, is_stopped=True)
         stack = load(world.shape, world.file)
         next(each for each in stack.spec.services if each.HasField("schedule")).schedule.cron = "* * * * *"
         await world.api.stacks.wait_converged(await world.api.stacks.deploy(stack))
         await asyncio.sleep(200)
         assert not world.facts.started
-        await self._hold(world, is_held=False)
+        await self._set_stopped(world, is_stopped=False)
         await asyncio.sleep(60)
         runs = world.store.find(Service, name="shop_report")[0].job_status.runs
         assert [run.number for run in runs if run.outcome != RUN_OUTCOME_SKIPPED] == [1]

@@ -124,7 +124,7 @@ def seed(method: str, path: FieldPath, world: Any) -> Any:
 def _simple(method: str, first_field: str) -> dict[str, Any]:
     named = {"kind": "OBJECT_KIND_SERVICE", "reference": "shop_web"}
     seeds: dict[str, dict[str, Any]] = {
-        "Control/HoldStack": {"name": "shop", "services": ["web"], "stop": True},
+        "Control/SetStackStopped": {"name": "shop", "services": ["web"], "stop": True},
         "Control/ListStackVolumes": {"stack": "shop"},
         "Control/RemoveStackVolume": {"stack": "gone", "volume": "gone_data", "node_ids": ["node0"]},
         "Control/RemoveStack": {"name": "shop"},
@@ -136,7 +136,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/Rebalance": {"targets": ["shop"], "dry_run": True},
         "Control/PlanScale": {"scales": [{"service": "shop_web", "replicas": 2}]},
         "Control/PlanUpdate": {"kind": "OBJECT_KIND_SERVICE", "id": "shop_web", "restart": True},
-        "Control/PlanHold": {"name": "shop", "services": ["web"], "stop": True},
+        "Control/PlanSetStackStopped": {"name": "shop", "services": ["web"], "stop": True},
         "Control/PlanNodeRemoval": {"kind": "OBJECT_KIND_NODE", "reference": WORKER, "force": True},
         "Control/PlanRestore": {"start": {"kind": "KIND_RESTORE", "name": "shop_data"}},
         "Control/RemoveTeam": {"name": "shop", "force": True},

@@ -154,7 +154,7 @@ class Requests:
             ("PlanUpdate", update),
             ("ApplyStack", control.ApplyStackRequest(spec={"name": self._stack}, rollback=rollback)),
             ("ScaleServices", control.ScaleServicesRequest(scales=[{"service": service, "replicas": release - 1}])),
-            ("HoldStack", control.HoldStackRequest(name=self._stack, stop=release == 1)),
+            ("SetStackStopped", control.SetStackStoppedRequest(name=self._stack, stop=release == 1)),
             ("Rebalance", control.RebalanceRequest()),
         ]
         return self._rng.choice(requests)

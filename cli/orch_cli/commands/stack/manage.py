@@ -109,7 +109,7 @@ async def _run_services(arguments: argparse.Namespace) -> int:
 # ---- stop, start -------------------------------------------------------------------------------------
 
 
-def _configure_hold(awaited: str, parser: argparse.ArgumentParser) -> None:
+def _configure_stop_or_start(awaited: str, parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
     parser.add_argument("services", metavar="SERVICE", nargs="*", help="default: all its services")
     add_wait_options(parser, awaited)
@@ -118,33 +118,33 @@ def _configure_hold(awaited: str, parser: argparse.ArgumentParser) -> None:
 async def _run_stop(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        hold = await cluster.stacks.stop(arguments.stack, *arguments.services, wait=False)
-        for name in hold.changed:
+        change = await cluster.stacks.stop(arguments.stack, *arguments.services, wait=False)
+        for name in change.changed:
             print(f"Stopping service {name}", flush=True)
-        if not hold.changed:
+        if not change.changed:
             print("Nothing to stop", flush=True)
-        return await _follow_hold(cluster, hold, waiter, "stop")
+        return await _follow_state_change(cluster, change, waiter, "stop")
 
 
 async def _run_start(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        hold = await cluster.stacks.start(arguments.stack, *arguments.services, wait=False)
-        for name in hold.changed:
+        change = await cluster.stacks.start(arguments.stack, *arguments.services, wait=False)
+        for name in change.changed:
             print(f"Starting service {name}", flush=True)
-        if not hold.changed:
+        if not change.changed:
             print("Nothing to start", flush=True)
-        return await _follow_hold(cluster, hold, waiter, "start")
+        return await _follow_state_change(cluster, change, waiter, "start")
 
 
-async def _follow_hold(cluster: orch.Client, hold: orch.StackHold, waiter: Waiter, noun: str) -> int:
-    name = hold.name
-    updates = cluster.stacks.follow_hold(hold, timeout_s=waiter.timeout_s)
+async def _follow_state_change(cluster: orch.Client, change: orch.StackStateChange, waiter: Waiter, noun: str) -> int:
+    name = change.name
+    updates = cluster.stacks.follow_state_change(change, timeout_s=waiter.timeout_s)
     return await waiter.wait(cluster, updates, f"the {noun} of the stack {name}", f"orch stack ps {name}", name)
 
 
 LS: Final = CommandHandler(add_list_options, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
-STOP: Final = CommandHandler(partial(_configure_hold, "the tasks to exit"), _run_stop)
-START: Final = CommandHandler(partial(_configure_hold, "the tasks to run"), _run_start)
+STOP: Final = CommandHandler(partial(_configure_stop_or_start, "the tasks to exit"), _run_stop)
+START: Final = CommandHandler(partial(_configure_stop_or_start, "the tasks to run"), _run_start)

@@ -80,14 +80,14 @@ export function Stack({ name, tab = "" }) {
     html`<a href=${linkTo(key)} aria-current=${key === tab ? "page" : null}>${text}</a>`;
   const author = current.author && ` by ${current.author}`;
   const members = servicesOf(stack.name).filter((service) => !service.removing && service.mode !== "container");
-  const holds = [
+  const stopOrStart = [
     ["start-stack", "Start", members.some((service) => service.startCommand)],
     ["stop-stack", "Stop", members.some((service) => !service.startCommand)],
   ];
   // The buttons that come and go are first, so that Remove never takes the place of another.
   return html`<${Heading} path=${[["stacks", "#/stacks"]]} title=${stack.name}>
       <${RollBackStack} stack=${stack} />
-      <${ActionButtons} name=${stack.name} offers=${holds} />
+      <${ActionButtons} name=${stack.name} offers=${stopOrStart} />
       <a class="button" href=${link("logs", stack.name)}>Logs</a>
       <${ActionButton} action="remove-stack" name=${stack.name} label="Remove" />
       <${DeployLink} to=${linkTo("file")} label="Edit and deploy" />

@@ -16,13 +16,13 @@ from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.api.logins import check_logins
 from orch_manager.api.stacks.deploy import DeploymentPlanner
 from orch_manager.api.stacks.dry_run import DryRun
-from orch_manager.api.stacks.holds import describe_hold, write_hold
 from orch_manager.api.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.api.stacks.masking import masked
 from orch_manager.api.stacks.parts import Deployment
 from orch_manager.api.stacks.platform_lookup import PlatformLookup
 from orch_manager.api.stacks.rollback import release_to_restore
 from orch_manager.api.stacks.route_ports import read_exposed_ports
+from orch_manager.api.stacks.stopping import describe_set_stopped, write_stopped
 from orch_manager.api.stacks.volume_warnings import external_without_data, volume_warnings
 from orch_manager.api.stacks.write_plans import plan_write
 from orch_manager.api.threads import in_thread
@@ -43,13 +43,13 @@ from orch_proto.control_pb2 import (
     ApplyStackRequest,
     ApplyStackResponse,
     ChangeKind,
-    HoldStackRequest,
-    HoldStackResponse,
     ObjectChange,
     PlacementPlan,
     PlanStackResponse,
     RemoveStackRequest,
     RemoveStackResponse,
+    SetStackStoppedRequest,
+    SetStackStoppedResponse,
 )
 from orch_proto.objects_pb2 import Service, Stack, StackRelease
 from orch_proto.types_pb2 import ObjectKind
@@ -165,21 +165,21 @@ class StackApi:
             restored_release=restored.number if restored else 0,
         )
 
-    async def hold(self, request: HoldStackRequest) -> HoldStackResponse:
-        """Stops or starts services of a stack. Raises like `write_hold`."""
+    async def set_stopped(self, request: SetStackStoppedRequest) -> SetStackStoppedResponse:
+        """Stops or starts services of a stack. Raises like `write_stopped`."""
         action = f"{'stop' if request.stop else 'start'} stack {request.name}"
         what = f"cannot {action}"
-        write = rechecked(request, partial(write_hold, request, what))
+        write = rechecked(request, partial(write_stopped, request, what))
         with translate_errors(what):
             return await self._store.update(write, reason=action, in_thread=True)
 
-    async def plan_hold(self, request: HoldStackRequest) -> PlanStackResponse:
-        """Returns what `hold` would change, and raises its errors."""
+    async def plan_stop_or_start(self, request: SetStackStoppedRequest) -> PlanStackResponse:
+        """Returns what `set_stopped` would change, and raises its errors."""
         what = f"cannot {'stop' if request.stop else 'start'} stack {request.name}"
         effects = PlanStackResponse()
 
         def write(transaction: Transaction) -> list[str]:
-            effects.MergeFrom(describe_hold(request, what, transaction))
+            effects.MergeFrom(describe_set_stopped(request, what, transaction))
             return []
 
         with translate_errors(what):

@@ -1,4 +1,4 @@
-"""Decides about the tasks of a service that `orch stack stop` holds."""
+"""Decides about the tasks of a service that `orch stack stop` has stopped."""
 
 from __future__ import annotations
 

@@ -52,8 +52,8 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         playground.orch("run", "--name", "tool", "test:1", "true")
         for service in ("shop_db", "shop_cache"):
             playground.orch("exec", service, "touch", "/data/kept")
-        playground.deploy("held", "services: {web: {image: 'test:1', init: true}}")
-        playground.orch("stack", "stop", "held")
+        playground.deploy("stopped", "services: {web: {image: 'test:1', init: true}}")
+        playground.orch("stack", "stop", "stopped")
         playground.orch("cluster", "lock")
         playground.orch("backup", "run")
         assert "already in cluster" in playground.orch(*restore, stdin=key, ok=False).stderr
@@ -65,7 +65,7 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         for gap in ("volume shop_data:", "orch volume rm shop_cache", "/usr/share", "labels.disk", "container tool"):
             assert gap in first.stdout
         assert "orch cluster lock --show" in first.stdout
-        assert "orch stack start: held_web" in first.stdout
+        assert "orch stack start: stopped_web" in first.stdout
         playground.orch("node", "update", "--label-add", "disk=fast", "node-3", node=3)
         second = playground.orch(*restore, stdin=key, node=3).stdout
         assert re.findall(r"Restored (\S+) as of", second) == ["shop_data", "shop_wal"]

@@ -160,18 +160,18 @@ class Maintain(Operation):
     async def run(self, world: World) -> Result:
         if any(each.role == "migration" for each in world.processes.values()):
             await asyncio.sleep(30)  # its restart policy would not repeat it after an interruption
-        hold = await world.api.stacks.stop("shop", *([world.site] if self.only_site else []), wait=False)
-        stop = await self.wait(world.api.stacks.follow_hold(hold, timeout_s=TIMEOUT_S))
+        change = await world.api.stacks.stop("shop", *([world.site] if self.only_site else []), wait=False)
+        stop = await self.wait(world.api.stacks.follow_state_change(change, timeout_s=TIMEOUT_S))
         assert stop.status == "done" or not all(node.connected for node in world.nodes), stop.text
         known = len(world.facts.started)
         result = await self.meanwhile.attempt(world) if self.meanwhile else Result()
         assert result.status != "timed out", f"a command hangs during a stop: {result.text}"
         await asyncio.sleep(20)
         ran = {each.service for each in (*world.facts.started[known:], *world.processes.values())}
-        assert not (ran.intersection(hold.services) if self.only_site else ran), f"{ran} ran during a stop"
+        assert not (ran.intersection(change.services) if self.only_site else ran), f"{ran} ran during a stop"
         assert any(each.key == "stack/shop/stopped" for each in await world.api.cluster.status("shop"))
-        hold = await world.api.stacks.start("shop", wait=False)
-        start = await self.wait(world.api.stacks.follow_hold(hold, timeout_s=TIMEOUT_S))
+        change = await world.api.stacks.start("shop", wait=False)
+        start = await self.wait(world.api.stacks.follow_state_change(change, timeout_s=TIMEOUT_S))
         status: Literal["refused", "accepted"] = "refused" if result.status == "refused" else "accepted"
         return replace(
             result, status=status, text=f"{result.text}\n{start.text}\nstart: {start.status}", advised=self.meanwhile

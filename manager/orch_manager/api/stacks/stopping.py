@@ -12,13 +12,18 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, is_stopped
-from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, HoldStackRequest, HoldStackResponse, PlanStackResponse
+from orch_proto.control_pb2 import (
+    CHANGE_KIND_UPDATE,
+    PlanStackResponse,
+    SetStackStoppedRequest,
+    SetStackStoppedResponse,
+)
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import NotFound
 
 
-def write_hold(request: HoldStackRequest, what: str, transaction: Transaction) -> HoldStackResponse:
+def write_stopped(request: SetStackStoppedRequest, what: str, transaction: Transaction) -> SetStackStoppedResponse:
     """Stops or starts the requested services. Repeating a request changes nothing.
 
     Raises:
@@ -28,7 +33,7 @@ def write_hold(request: HoldStackRequest, what: str, transaction: Transaction) -
     if stack is None or stack.pending_delete:
         raise NotFound(what, "there is no stack with this name", "list them with orch stack ls")
     now_ms = transaction.now_unix_ms
-    response = HoldStackResponse(stack_id=stack.id)
+    response = SetStackStoppedResponse(stack_id=stack.id)
     for service in _selected(transaction, stack, request.services, what):
         if request.stop and not is_stopped(service):
             transaction.update(as_stopped(service, now_ms))
@@ -49,11 +54,11 @@ def write_hold(request: HoldStackRequest, what: str, transaction: Transaction) -
     return response
 
 
-def describe_hold(request: HoldStackRequest, what: str, transaction: Transaction) -> PlanStackResponse:
-    """Runs `write_hold`, and returns the services that it has changed and the updates that it has paused."""
+def describe_set_stopped(request: SetStackStoppedRequest, what: str, transaction: Transaction) -> PlanStackResponse:
+    """Runs `write_stopped`, and returns the services that it has changed and the updates that it has paused."""
     stacks = transaction.find(Stack, name=request.name)
     before = _services(transaction, stacks[0]) if stacks else {}
-    write_hold(request, what, transaction)
+    write_stopped(request, what, transaction)
     plan = PlanStackResponse()
     for name, service in sorted(_services(transaction, stacks[0]).items()):
         if is_stopped(service) != is_stopped(before[name]):
