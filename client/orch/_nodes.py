@@ -132,7 +132,7 @@ class Nodes(Objects[Node]):
     async def move_volumes(
         self, reference: str, *, force: bool = False, avoid: Sequence[str] = (), on_progress: OnProgress = None
     ) -> builtins.list[TransferredVolume]:
-        """Moves a node's volumes to the least busy nodes that suit their tasks, so that it can be drained.
+        """Moves a node's volumes to the least busy nodes that are eligible for their tasks, so that it can be drained.
 
         Args:
             reference: the node. The copies of global services stay there.

@@ -284,7 +284,7 @@ class Volumes:
             name: the volume. Those that were saved together with it are restored too, from the same moment.
             at: use the newest backup that is not later than this second, in Unix milliseconds. 0: the newest of all.
             new_name: fill a new volume with this name, and change no other.
-            node: where to put the data. The default is the volume's node if that is up, or one that suits its tasks.
+            node: where to put the data. The default is the volume's node if that is up, or one that is eligible for its tasks.
             on_progress: receives the progress.
 
         Returns:
@@ -293,7 +293,7 @@ class Volumes:
         Raises:
             NotFound: there is no such backup.
             AlreadyExists: `new_name` is taken.
-            FailedPrecondition: the backup cannot be read, or no node suits the tasks that mount the volume.
+            FailedPrecondition: the backup cannot be read, or no node is eligible for the tasks that mount the volume.
             ResourceExhausted: the node lacks disk space.
             Unavailable: the restore was interrupted.
         """

@@ -3770,7 +3770,7 @@ class VolumeTransfer(_message.Message):
         """The archive follows in data frames, after `ready`."""
         KIND_MOVE: VolumeTransfer._Kind.ValueType  # 3
         KIND_EVACUATE: VolumeTransfer._Kind.ValueType  # 4
-        """Moves all volumes off `source`, each to a node that suits the tasks that mount it."""
+        """Moves all volumes off `source`, each to a node that is eligible for the tasks that mount it."""
         KIND_RESTORE: VolumeTransfer._Kind.ValueType  # 5
         """Like an import, from the backup target."""
         KIND_FAILOVER: VolumeTransfer._Kind.ValueType  # 6
@@ -3784,7 +3784,7 @@ class VolumeTransfer(_message.Message):
     """The archive follows in data frames, after `ready`."""
     KIND_MOVE: VolumeTransfer.Kind.ValueType  # 3
     KIND_EVACUATE: VolumeTransfer.Kind.ValueType  # 4
-    """Moves all volumes off `source`, each to a node that suits the tasks that mount it."""
+    """Moves all volumes off `source`, each to a node that is eligible for the tasks that mount it."""
     KIND_RESTORE: VolumeTransfer.Kind.ValueType  # 5
     """Like an import, from the backup target."""
     KIND_FAILOVER: VolumeTransfer.Kind.ValueType  # 6

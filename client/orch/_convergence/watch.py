@@ -1,4 +1,4 @@
-"""Follows a stack's services and tasks for a wait, at a pace that suits their number."""
+"""Follows a stack's services and tasks for a wait, at a pace that depends on their number."""
 
 from __future__ import annotations
 

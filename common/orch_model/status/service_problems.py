@@ -189,7 +189,7 @@ class _Check:
         return is_complete and len(self._running) == len(self._live) and not may_wait
 
     def _expected_tasks(self) -> int:
-        """A global service that no node suits desires no task, but that is a problem too."""
+        """A global service without an eligible node desires no task, but that is a problem too."""
         return max(self._desired, 1) if is_global(self.service) else self._desired
 
     def _problem(self, finding: Finding) -> ClusterProblem:

@@ -22,7 +22,7 @@ def admit_pods(
     """Checks the pods that a request touches, and gives each sidecar its pod's replica count. Returns warnings.
 
     Raises:
-        FailedPrecondition: a member does not suit the others.
+        FailedPrecondition: a member is incompatible with the others.
     """
     written = {spec.annotations.name: current for spec, current in writes}
     pods = _pods(reader, writes, what, pruned)

@@ -108,13 +108,13 @@ def _node_warnings(
     reasons = sorted(f"{node_name(reader, node.id)}: {pool_problem(node)}" for node in allowed if pool_problem(node))
     detail = f" ({first_few(reasons, _NAMED)})" if reasons else ""
     if allowed and not with_pool and not copies:
-        yield f"the tasks that mount volume {name} will wait, because no node that suits them has btrfs{detail}"
+        yield f"the tasks that mount volume {name} will wait, because no node that is eligible for them has btrfs{detail}"
         return
     holders = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
     if spec.standby_ms and not (holders and all(with_pool - {holder} for holder in holders)):
         yield (
             f"volume {name} will have no standby, because no second node has btrfs "
-            f"and suits the tasks that mount it{detail}; add a node, or loosen their constraints"
+            f"and is eligible for the tasks that mount it{detail}; add a node, or loosen their constraints"
         )
 
 

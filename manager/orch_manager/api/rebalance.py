@@ -150,7 +150,7 @@ def _live(reader: StoreReader, service: Service) -> list[Task]:
 
 
 def _example(reader: StoreReader, service: Service) -> Task:
-    """Returns a live task, or a stand-in: a node must also suit a sidecar that starts later."""
+    """Returns a live task, or a stand-in: a node must also be eligible for a sidecar that starts later."""
     return next(iter(_live(reader, service)), task_states.new_task(service, 1, task_id=service.id, now_ms=0))
 
 

@@ -103,7 +103,7 @@ class _Runner:
         self._copy_ids: set[str] = set()
         #: By volume. Those of a group share one.
         self._attempts: dict[str, Attempts] = {}
-        #: The volumes whose services or nodes have changed, so that the standby may no longer suit them.
+        #: The volumes whose services or nodes have changed, so that the standby's node may no longer be eligible.
         self._changed: set[str] = set()
         #: What `_note_changes` has not seen yet: the starts of the volume names in mounts, and IDs of nodes.
         self._changed_sources: set[str] = set()
@@ -170,7 +170,7 @@ class _Runner:
             self._changed_nodes.add(event.object_id)
 
     def _note_changes(self) -> None:
-        """Adds the volumes whose standby may not suit the services and nodes that have changed, or may now work."""
+        """Adds the volumes whose standby may be affected by the services and nodes that have changed, or may now work."""
         prefixes, nodes = tuple(self._changed_sources), self._changed_nodes
         self._changed_sources, self._changed_nodes = set(), set()
         if not prefixes and not nodes:

@@ -170,7 +170,7 @@ def test_tasks_stay_with_their_data_and_others_make_up_for_it() -> None:
     ],
 )
 def test_a_pod_moves_as_a_whole(fields: str, expected: dict[str, int]) -> None:
-    """A sidecar follows its target, only to nodes that suit both, and not away from its data."""
+    """A sidecar follows its target, only to nodes that are eligible for both, and not away from its data."""
 
     async def scenario() -> None:
         main, sidecar = service("vpn", 3), text_format.Merge(fields, service("web", 3))

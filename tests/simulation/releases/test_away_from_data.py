@@ -65,7 +65,7 @@ def test_a_deploy_and_its_rollback_wait_for_the_move(shape: Shape, release: int,
 
 
 def test_a_waiting_release_lets_the_stable_revision_move_and_can_be_withdrawn() -> None:
-    """The volume may also go to a node that suits only the stable revision."""
+    """The volume may also go to a node that is eligible for only the stable revision."""
 
     async def scenario() -> None:
         world = World(DATABASE)

@@ -1,4 +1,4 @@
-"""A release starts no program on data that it does not suit."""
+"""A release starts no program on data that it is incompatible with."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ async def test_a_pod_moves_for_a_new_sidecar_and_stays_with_its_data(cluster: Po
 
 @simulated
 async def test_a_rebalance_moves_whole_pods(cluster: PodCluster) -> None:
-    """Only to nodes that suit the sidecar, and only once."""
+    """Only to nodes that are eligible for the sidecar, and only once."""
     vpn, app = member("vpn"), member("app", "vpn")
     app.task.placement.constraints.append("node.hostname!=node1")
     await cluster.set_availability("node2", NODE_AVAILABILITY_DRAIN)

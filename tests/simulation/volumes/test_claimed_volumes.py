@@ -137,7 +137,7 @@ async def claim_before_first_start(harness: Harness) -> None:
 
 @with_target
 async def test_a_claim_of_a_node_that_is_down_lifts_no_constraint(harness: Harness) -> None:
-    """No replica depends on the claimed copy, so any node seems to suit the tasks that mount it."""
+    """No replica depends on the claimed copy, so any node seems to be eligible for the tasks that mount it."""
     await claim_before_first_start(harness)
     with patch.object(restores, "node_is_up", return_value=False):
         assert await restore(harness, "shop_new") == ["node2"]
@@ -156,7 +156,7 @@ async def test_no_drain_confirms_a_claim(harness: Harness) -> None:
 
 @with_target
 async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_started(harness: Harness) -> None:
-    """No replica owns the imported data yet, so any node seems to suit it."""
+    """No replica owns the imported data yet, so any node seems to be eligible for it."""
     await harness.protect(database(replicas=0, volume="shop_new", on="node2"))
     imported = partial(record_created, volume="shop_new", node_id="node1", holds_data=True)
     await harness.cluster.store.update(imported, reason="test")

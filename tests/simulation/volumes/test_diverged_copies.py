@@ -326,7 +326,7 @@ def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_i
 
 @pytest.mark.parametrize(("name", "replicas"), [("data", 1), ("side", 1), ("data", 0)])
 def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
-    """The target must suit all members, also one without a volume."""
+    """The target must be eligible for all members, also one without a volume."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         def pod(count: int) -> list[ServiceSpec]:

@@ -5,6 +5,6 @@ Rules rarely change. Whatever comes and goes, such as ports, backends and peers,
 The text is run with root's rights, and nft would look up anything that resembles a host name. So these functions take
 only numbers and packed addresses, never a string from a request.
 
-The syntax must suit every libnftables from 1.0.2, which Ubuntu 22.04 has. Use no anonymous sets, such as
+The syntax must work with every libnftables from 1.0.2, which Ubuntu 22.04 has. Use no anonymous sets, such as
 ``{ tcp, udp }``: a repair copies only the named ones.
 """

@@ -39,7 +39,7 @@ class Obstacle:
     volume: str
     #: Such as "volume shop_data is on node-1 (constraint node.hostname==node-2 not met)".
     why: str
-    #: The command that brings the data to a node that suits the replica. Empty if there is no such node.
+    #: The command that brings the data to a node that is eligible for the replica. Empty if there is no such node.
     move: str = ""
 
 
@@ -129,7 +129,7 @@ class Survey:
         return self._replicas(service, slots)
 
     def _settled(self, service: Service, slots: set[int]) -> Iterator[int]:
-        """Yields the slots whose own copies are all on one node that suits them. That is the usual case."""
+        """Yields the slots whose own copies are all on one node that is eligible for them. That is the usual case."""
         name = service.spec.annotations.name
         owned: defaultdict[str, defaultdict[int, set[str]]] = defaultdict(lambda: defaultdict(set))
         for copy in self._reader.find(VolumeCopy, service_name=name):

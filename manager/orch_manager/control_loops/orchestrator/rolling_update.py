@@ -246,7 +246,7 @@ def _replacement_reason(old: Iterable[Task]) -> str:
 def _is_waking(slots: Slots, old: list[Task]) -> bool:
     """Returns whether the stable revision of an idle service is starting. It must serve if the new revision fails."""
     if any(task.expected_volumes and not task.node_id for task in old):
-        return False  # a transfer restarts it, perhaps on a node that suits only the new revision
+        return False  # a transfer restarts it, perhaps on a node that is eligible for only the new revision
     stable = slots.service.previous
     is_starting = all(belongs_to(task, stable) and _is_about_to_serve(task) for task in old)
     return shares_slots(slots.service) and bool(stable.spec.idle_after_ms) and is_starting

@@ -1,4 +1,4 @@
-"""Places the tasks of a pod on one node that suits them all."""
+"""Places the tasks of a pod on one node that is eligible for them all."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def as_one_task(pod: Sequence[Task]) -> Task:
 
 
 def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
-    """Returns a placement of a pod's first task on a node that suits all its tasks. It reserves nothing."""
+    """Returns a placement of a pod's first task on a node that is eligible for all its tasks. It reserves nothing."""
     for sidecar in pod[1:]:
         if Affinities(sidecar, nodes).for_task(sidecar).lost:
             return _place_as(pod[0], sidecar, nodes, now_ms)  # which explains the wait
@@ -158,7 +158,7 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
 
 
 def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
-    """Returns the task that a sidecar will get in a pod, if any. The node must suit one that starts later too."""
+    """Returns the task that a sidecar will get in a pod, if any. The node must be eligible for one that starts later too."""
     target = members.get(sidecar_target(sidecar.spec.task)) or members.get(sidecar_target(sidecar.previous.spec.task))
     if target is None or sidecar.pending_delete:
         return None
@@ -178,7 +178,9 @@ def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Place
     moved.ClearField("node_id")
     if choose_node([moved, *pod[1:]], nodes, now_ms).node_id in ("", pod[0].node_id):
         return replace(placement, reason=f"{placement.reason}, beside {pod[0].service_name}")
-    return Placement(task, "", "its pod moves to a node that suits it", awaits_stop=True, blocked_by_old_task=True)
+    return Placement(
+        task, "", "its pod moves to a node that is eligible for it", awaits_stop=True, blocked_by_old_task=True
+    )
 
 
 def _fits_without_old_pod(reader: StoreReader, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> bool:

@@ -210,7 +210,7 @@ def test_a_build_says_that_another_node_has_a_newer_base(separate_stores: Playgr
 
 @pytest.mark.long
 def test_a_build_fetches_its_base_from_another_node(separate_stores: Playground, tmp_path: Path) -> None:
-    """A team builds on an administrator's newest image, on a manager and on a worker, and gets advice that suits it."""
+    """A team builds on an administrator's newest image, on a manager and on a worker, and gets advice that fits."""
 
     def build(dockerfile: str, *options: str, env: dict[str, str] | None = None, ok: bool = True) -> str:
         (tmp_path / "Dockerfile").write_text(dockerfile)

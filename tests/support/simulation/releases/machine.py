@@ -1,4 +1,4 @@
-"""Draws a stack, and then operations that suit it."""
+"""Draws a stack, and then operations that apply to it."""
 
 from __future__ import annotations
 
