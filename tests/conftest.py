@@ -74,9 +74,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skips the tests of the embedded engine if the playgrounds use etcd."""
+    """Skips the tests of the embedded datastore if the playgrounds use etcd."""
     if DATASTORE == "etcd" and item.get_closest_marker("embedded"):
-        pytest.skip("the test is about the embedded engine")
+        pytest.skip("the test is about the embedded datastore")
 
 
 @pytest.fixture(scope="session")

@@ -17,8 +17,8 @@ load=("$cluster"/networks/test_{load,network_soak}.py)
 in_other_parts=(
   "${load[@]}" "$cluster"/{routes,volumes,services/test_careful_releases.py,monitoring/test_outages.py,nodes/test_soak.py}
 )
-# The engine matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
-engine_dependent=(
+# The datastore matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
+datastore_dependent=(
   "$cluster"/managers/test_{client_failover,consensus,disaster_recovery,power_loss,prune_failover,upgrade,without_managers}.py
   "$cluster"/nodes/test_{address_change,kills,node_failure}.py
   "$cluster"/{services/test_shutdown,services/test_stack,monitoring/test_status,access/test_users}.py
@@ -49,7 +49,7 @@ run_part() {
       root_group volumes "$cluster/volumes" --tier long --dist worksteal ;;
     outages) root_group outages tests/e2e/cluster/monitoring/test_outages.py --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
-    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" --tier all ;;
+    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${datastore_dependent[@]}" --tier all ;;
     versions)
       with_newer etcd tests/integration/{consensus,etcd} tests/e2e/cluster/nodes/test_playground_etcd.py
       with_newer haproxy "$cluster/routes" tests/integration/haproxy ;;

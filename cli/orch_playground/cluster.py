@@ -11,7 +11,7 @@ from typing import Any, Final
 from orch import (
     Client,
     Daemon,
-    Datastore,
+    ExternalDatastore,
     FailedPrecondition,
     Notice,
     OrchError,
@@ -91,7 +91,9 @@ async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
         await wait_for_daemons(playground, [first])
         async with _connect_daemon(first) as node:
             spec = etcd.datastore_spec(playground.layout)
-            datastore = Datastore(spec.endpoints, spec.ca_file, spec.cert_file, spec.key_file) if on_etcd else None
+            datastore = (
+                ExternalDatastore(spec.endpoints, spec.ca_file, spec.cert_file, spec.key_file) if on_etcd else None
+            )
             settings = ClusterSpec(ingress=IngressConfig(acme_directory=ACME_OFF))
             await node.init(settings, advertise_address=str(first.address), datastore=datastore)
         processes.update(_manager_of(first))

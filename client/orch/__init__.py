@@ -19,7 +19,7 @@ from orch._convergence.pulls import TaskTransfer
 from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
-from orch._datastore import Datastore
+from orch._datastore import ExternalDatastore
 from orch._deployments import Deployment, ServiceVersion, StackRemoval, StackStateChange
 from orch._dial_stdio import dial_stdio
 from orch._images.delivery import DeliveryResult
@@ -100,13 +100,13 @@ __all__ = [
     "ContextStore",
     "Daemon",
     "DataObjects",
-    "Datastore",
     "DeliveryResult",
     "Denial",
     "Deployment",
     "Examination",
     "ExecResult",
     "Explanation",
+    "ExternalDatastore",
     "FailedPrecondition",
     "Images",
     "Impact",

@@ -10,7 +10,7 @@ from typing import Any, BinaryIO, Final
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
 from orch._connection.reconnect import resuming, retrying
-from orch._datastore import Datastore
+from orch._datastore import ExternalDatastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
 from orch._status import explain_reference, find_status, read_snapshot, with_autoscaling
 from orch._watched_copy import WatchedCopy
@@ -46,7 +46,7 @@ class ClusterHandle:
     async def info(
         self, *, all_managers: bool = False, timeout_s: float = CALL_TIMEOUT_S
     ) -> control.ClusterInfoResponse:
-        """Returns the cluster, its engine, its managers, its quota usage and its object counts.
+        """Returns the cluster, its datastore, its managers, its quota usage and its object counts.
 
         On etcd, administrators also get ``datastore``: etcd's health as the manager that answers sees it.
 
@@ -267,7 +267,7 @@ class ClusterHandle:
         if not part.HasField("trailer"):
             raise Unavailable("cannot create a backup", "the manager sent an incomplete backup", "try again")
 
-    async def migrate(self, datastore: Datastore | None) -> control.MigrateResponse:
+    async def migrate(self, datastore: ExternalDatastore | None) -> control.MigrateResponse:
         """Moves the state to etcd, or with None to the managers' own disks. Returns when all managers use it.
 
         Tasks keep running, and writes wait. The state is removed from where it was. If it is at the datastore's prefix

@@ -15,7 +15,7 @@ from orch._connection.contexts import Context
 from orch._connection.notices import Notice, NoticeHandler, log_notice
 from orch._connection.ssh import ssh_channel
 from orch._connection.targets import daemon_socket, find_target
-from orch._datastore import Datastore, FilePath, absolute_path
+from orch._datastore import ExternalDatastore, FilePath, absolute_path
 from orch_proto import daemon_pb2 as daemon
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
@@ -62,7 +62,7 @@ class Daemon:
         listen_address: str = "",
         data_path_address: str = "",
         availability: NodeAvailability.ValueType = NODE_AVAILABILITY_ACTIVE,
-        datastore: Datastore | None = None,
+        datastore: ExternalDatastore | None = None,
     ) -> daemon.InitClusterResponse:
         """Creates a cluster with this node as its manager. The daemon chooses the addresses that are left empty.
 
@@ -156,11 +156,11 @@ class Daemon:
         advertise_address: str = "",
         listen_address: str = "",
         data_path_address: str = "",
-        datastore: Datastore | None = None,
+        datastore: ExternalDatastore | None = None,
     ) -> daemon.RestoreClusterResponse:
         """Recreates a cluster from a `ClusterHandle.backup`, with this node as its manager. See `init` for the options.
 
-        A backup can be restored to either engine, whichever it came from.
+        A backup can be restored to either datastore, whichever it came from.
 
         Raises:
             InvalidArgument: the file is not a complete backup.
@@ -185,7 +185,7 @@ class Daemon:
         advertise_address: str = "",
         listen_address: str = "",
         data_path_address: str = "",
-        datastore: Datastore | None = None,
+        datastore: ExternalDatastore | None = None,
     ) -> AsyncGenerator[daemon.RestoreProgress]:
         """Works like `restore`, with the newest state and the images at a backup target. The last report is the result.
 
@@ -225,7 +225,7 @@ class Daemon:
 
 
 def _restore_options(
-    advertise_address: str, listen_address: str, data_path_address: str, datastore: Datastore | None
+    advertise_address: str, listen_address: str, data_path_address: str, datastore: ExternalDatastore | None
 ) -> daemon.RestoreClusterRequest:
     return daemon.RestoreClusterRequest(
         advertise_address=advertise_address,

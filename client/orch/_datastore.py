@@ -12,7 +12,7 @@ FilePath = str | os.PathLike[str]
 
 
 @dataclass(frozen=True, slots=True)
-class Datastore:
+class ExternalDatastore:
     """An etcd cluster that holds the state in place of the managers' own disks.
 
     The files are PEM files on the manager's host. Relative paths start at the current directory.

@@ -8,7 +8,7 @@ from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_support.errors import ExplainedError
 
 DEFAULT_PREFIX = "/orch/"
-#: No part starts with an underscore, as the engine's own keys do. One prefix can therefore lie below another.
+#: No part starts with an underscore, as the datastore's own keys do. One prefix can therefore lie below another.
 _PREFIX = re.compile(r"(/[A-Za-z0-9][A-Za-z0-9._-]*)+/")
 _HOST = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*\.?|[0-9a-f:]*:[0-9a-f]*(\.\d{1,3})*")
 _WHAT = "cannot use the datastore"

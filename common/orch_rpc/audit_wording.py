@@ -388,7 +388,7 @@ def _planned(action: AuditAction) -> AuditAction:
 def migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
     """Describes a migration by its target."""
     endpoints = ",".join(each.rpartition("@")[2] for each in request.datastore.endpoints)  # without passwords
-    return AuditAction(f"migrate the state to {endpoints or 'the embedded engine'}")
+    return AuditAction(f"migrate the state to {endpoints or 'the embedded datastore'}")
 
 
 def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAction:

@@ -1,5 +1,5 @@
-"""What the manager needs from a consensus engine, and what all engines share.
+"""What the manager needs from a datastore, and what all datastores share.
 
-`engine` is the interface and `errors` its errors. The other modules are parts that every engine needs: the rules of
-membership, the queue of proposals, and the key file in the state directory.
+`datastore` is the interface and `errors` its errors. The other modules are parts that every datastore needs: the rules
+of membership, the queue of proposals, and the key file in the state directory.
 """

@@ -4,7 +4,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 
-from orch_consensus.engine import StateMachine
+from orch_consensus.datastore import StateMachine
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import ApplyFailed, StateUnsupported
 from orch_consensus.membership import SnapshotMeta

@@ -3,7 +3,7 @@
 - `ProposalError`: a write or read failed. Nothing was written, except possibly after `ProposalOutcomeUnknown`.
 - `MembershipError`, `SnapshotRefused`: a request was refused and had no effect.
 - `StorageError`: the state directory is unusable and needs an operator. It was not modified.
-- `FatalError`: the engine can no longer keep its guarantees, and the process must exit.
+- `FatalError`: the datastore can no longer keep its guarantees, and the process must exit.
 """
 
 from pathlib import Path
@@ -70,8 +70,8 @@ class ProposalOutcomeUnknown(ProposalError):
         super().__init__(f"the outcome of the write is unknown: {reason}", "it may still take effect")
 
 
-class EngineStopped(ProposalError):
-    """The engine was not started, was stopped, or has failed."""
+class DatastoreStopped(ProposalError):
+    """The datastore was not started, was stopped, or has failed."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"consensus is not running: {reason}", "restart the manager")
@@ -88,16 +88,16 @@ class ReadUnconfirmed(ProposalError):
         )
 
 
-class DatastoreError(ProposalError):
+class ExternalDatastoreError(ProposalError):
     """An external datastore cannot be used until its cause is gone. It is never a reason to stop the manager."""
 
 
-class DatastoreFull(DatastoreError):
+class DatastoreFull(ExternalDatastoreError):
     """The datastore has reached its quota."""
 
 
 #: The errors after which a leader is still the leader, and tries its write again later.
-TRANSIENT_ERRORS = (ProposalOutcomeUnknown, ProposalQueueFull, DatastoreError)
+TRANSIENT_ERRORS = (ProposalOutcomeUnknown, ProposalQueueFull, ExternalDatastoreError)
 
 
 class MembershipError(ConsensusError):
@@ -147,11 +147,12 @@ class DirectoryInUse(StorageError):
 
 
 class StateMoved(StorageError):
-    """The state directory belongs to an engine that the cluster has left."""
+    """The state directory belongs to a datastore that the cluster has left."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"refusing to use {directory}: the cluster has since moved to another engine with `orch cluster migrate`",
+            f"refusing to use {directory}: the cluster has since moved to another datastore "
+            "with `orch cluster migrate`",
             "put the current directory back, or run `orch cluster leave --force` and join again or restore a backup",
         )
 
@@ -210,7 +211,7 @@ class MemberFileCorrupt(StorageError):
 
 
 class FatalError(ConsensusError):
-    """The engine has failed permanently, and the process must exit."""
+    """The datastore has failed permanently, and the process must exit."""
 
 
 class DurabilityLost(FatalError):
@@ -256,8 +257,8 @@ class Removed(FatalError):
         )
 
 
-class InternalEngineError(FatalError):
-    """The engine raised an unexpected exception, so its in-memory state cannot be trusted."""
+class UnexpectedDatastoreError(FatalError):
+    """The datastore raised an unexpected exception, so its in-memory state cannot be trusted."""
 
     def __init__(self, cause: BaseException) -> None:
         super().__init__(

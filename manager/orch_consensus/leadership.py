@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 
-from orch_consensus.engine import LeadershipChange
+from orch_consensus.datastore import LeadershipChange
 
 
 class LeadershipFeed:

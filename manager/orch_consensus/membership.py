@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange, Suffrage
+from orch_consensus.datastore import Member, MembershipAction, MembershipChange, Suffrage
 
 
 @dataclass(frozen=True, slots=True)

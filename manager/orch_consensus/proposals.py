@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 
-from orch_consensus.engine import Applied
+from orch_consensus.datastore import Applied
 from orch_consensus.entries import Entry
 from orch_consensus.errors import ProposalError, ProposalOutcomeUnknown
 

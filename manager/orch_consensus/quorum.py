@@ -1,4 +1,4 @@
-"""How many managers a cluster needs. The answer depends on its engine."""
+"""How many managers a cluster needs. The answer depends on its datastore."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
@@ -22,7 +22,7 @@ def majority(voters: int) -> int:
 
 
 class Quorum(ABC):
-    """An engine's rules about the number of managers."""
+    """A datastore's rules about the number of managers."""
 
     @abstractmethod
     def needed(self, voters: int) -> int:

@@ -1,1 +1,1 @@
-"""A consensus engine that keeps the log in etcd. docs/internals/etcd.md describes the design."""
+"""A datastore that keeps the log in etcd. docs/internals/etcd.md describes the design."""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 
 from orch_consensus.applier import Applier
-from orch_consensus.engine import Observer, StateMachine
+from orch_consensus.datastore import Observer, StateMachine
 from orch_consensus.entries import EntryKind
 from orch_consensus.membership import Membership
 from orch_consensus.proposals import ProposalTracker
@@ -65,7 +65,7 @@ class AppliedState:
         """Applies the log up to the end that `view` shows, starting from a snapshot if necessary.
 
         Raises:
-            DatastoreError: etcd cannot be read, or a key is missing or was altered.
+            ExternalDatastoreError: etcd cannot be read, or a key is missing or was altered.
             LogRewound, ApplyFailed: The process must exit.
         """
         applied = self.applied

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_etcd.endpoints import EtcdEndpoint, StrayAnswer, TlsFiles
 from orch_etcd.errors import NoQuorum, Obsolete, QuotaExceeded
 from orch_proto import etcd_pb2 as etcd
@@ -40,7 +40,7 @@ _DENIED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 class EtcdClient:
     """A client for one etcd cluster. It must be used from a single event loop.
 
-    All calls raise `DatastoreError` if etcd refuses them or no endpoint answers in time.
+    All calls raise `ExternalDatastoreError` if etcd refuses them or no endpoint answers in time.
     """
 
     def __init__(self) -> None:
@@ -157,10 +157,12 @@ class EtcdClient:
                 failures[endpoint] = error
         if failures:
             cause = await _explain(failures)
-            raise DatastoreError(cause.reason, f"{cause.advice}, or leave out that endpoint")
+            raise ExternalDatastoreError(cause.reason, f"{cause.advice}, or leave out that endpoint")
         if len(clusters) > 1:
             reason = f"{' and '.join(clusters.values())} belong to different etcd clusters"
-            raise DatastoreError(reason, "give all members the same --initial-cluster, or list only one cluster's")
+            raise ExternalDatastoreError(
+                reason, "give all members the same --initial-cluster, or list only one cluster's"
+            )
 
     async def watch(self, key: bytes, end: bytes, notify: Callable[[list[etcd.KeyValue]], None]) -> None:
         """Reports changes of a range until cancelled.
@@ -222,7 +224,7 @@ class EtcdClient:
         raise await _explain(failures)
 
     async def _refuse_stray(self, endpoint: EtcdEndpoint, response: Any) -> None:
-        """Fails an attempt that a member answered from an empty or old state, because it was set up again on its own."""
+        """Fails an attempt that a member answered from an empty or old state, because it was set up again alone."""
         cluster_id = _cluster_of(response)
         if cluster_id in (0, self.cluster_id):
             return
@@ -266,25 +268,27 @@ def _cluster_of(response: Any) -> int:
     return int(response.header.cluster_id)
 
 
-def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> DatastoreError | None:
+def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> ExternalDatastoreError | None:
     """Returns the error for a call that every member would refuse, or None if another attempt may succeed."""
     # These texts come from etcd and gRPC, whose status codes do not tell the causes apart.
     details = error.details() or ""
     if "space exceeded" in details:
         return QuotaExceeded(was_repeated=was_repeated)
     if "corrupt cluster" in details:
-        return DatastoreError(f"etcd {CORRUPT}", CORRUPT_ADVICE)
+        return ExternalDatastoreError(f"etcd {CORRUPT}", CORRUPT_ADVICE)
     if error.code() in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
         return Obsolete(f"etcd reports {details!r}", "try again")
     if error.code() in _DENIED or "user name is empty" in details:
         advice = "grant the user that the client certificate names (its CN) read and write access to the prefix"
-        return DatastoreError("etcd denies access", advice)
+        return ExternalDatastoreError("etcd denies access", advice)
     if "request is too large" in details or "larger than max" in details:
-        return DatastoreError("etcd refuses a request as too large", "set its --max-request-bytes to 1572864 or more")
+        return ExternalDatastoreError(
+            "etcd refuses a request as too large", "set its --max-request-bytes to 1572864 or more"
+        )
     return None
 
 
-async def _explain(failures: dict[EtcdEndpoint, grpc.aio.AioRpcError]) -> DatastoreError:
+async def _explain(failures: dict[EtcdEndpoint, grpc.aio.AioRpcError]) -> ExternalDatastoreError:
     """Returns one error that names the cause at each endpoint."""
     causes = await asyncio.gather(*(asyncio.to_thread(each.explain, failure) for each, failure in failures.items()))
     urls: dict[str, list[str]] = {}
@@ -294,4 +298,4 @@ async def _explain(failures: dict[EtcdEndpoint, grpc.aio.AioRpcError]) -> Datast
     # A member that has answered knows more than one that has not.
     answered = [cause for cause in causes if isinstance(cause, NoQuorum)]
     best = answered[0] if answered else causes[0]
-    return DatastoreError(reason, best.advice)
+    return ExternalDatastoreError(reason, best.advice)

@@ -5,11 +5,11 @@ import contextlib
 from dataclasses import replace
 from pathlib import Path
 
-from orch_consensus.engine import DatastoreStatus, EndpointStatus
+from orch_consensus.datastore import EndpointStatus, ExternalDatastoreStatus
 from orch_consensus.errors import (
-    DatastoreError,
     DirectoryInUse,
     DurabilityLost,
+    ExternalDatastoreError,
     NotInitialised,
     StateLocked,
     StorageError,
@@ -46,7 +46,7 @@ class EtcdConnection:
         self._unlock_key = unlock_key
         self.member = files.read_member(directory)
         self.access = DatastoreAccess()
-        with contextlib.suppress(DatastoreError):  # `open` reports it
+        with contextlib.suppress(ExternalDatastoreError):  # `open` reports it
             self.access = files.read_access(directory, unlock_key)
         lock = OsFiles().lock(directory / files.LOCK)
         if lock is None:
@@ -55,7 +55,7 @@ class EtcdConnection:
         remove_temporary_files(directory)
         self.client = EtcdClient()
         self.monitor = Monitor(self.client)
-        self.file_problem: DatastoreError | None = None
+        self.file_problem: ExternalDatastoreError | None = None
         self._key_file = asyncio.Lock()
         self._is_open = asyncio.Event()
         self._term_changed = asyncio.Event()
@@ -64,25 +64,25 @@ class EtcdConnection:
         """Reads the files again. The sealing key changes only here, and the next view checks it before any write.
 
         Raises:
-            DatastoreError: A file cannot be used.
+            ExternalDatastoreError: A file cannot be used.
             StateLocked: The key file was replaced by a sealed one. The process must exit, so that it can be unlocked.
         """
         if not self._is_open.is_set():  # shown until the first measurement, which needs all the files
             spec = await asyncio.to_thread(files.read_spec, self._directory)
             unasked = tuple(EndpointStatus(url, "has not been asked yet") for url in spec.endpoints)
-            self.monitor.status = DatastoreStatus(spec.prefix, unasked)
+            self.monitor.status = ExternalDatastoreStatus(spec.prefix, unasked)
         try:
             async with self._key_file:
                 access = await asyncio.to_thread(files.read_access, self._directory, self._unlock_key)
         except StateLocked:
             raise
         except StorageError as error:
-            raise DatastoreError("the state directory cannot be read", str(error)) from error
+            raise ExternalDatastoreError("the state directory cannot be read", str(error)) from error
         await self._configure(access.spec)
         self.access = access
         self.state = SharedState(self.client, Keyspace(self.access))
         if not self._is_open.is_set():
-            self.monitor.status = DatastoreStatus(access.spec.prefix, ())
+            self.monitor.status = ExternalDatastoreStatus(access.spec.prefix, ())
         self._is_open.set()
         return self.state
 
@@ -103,7 +103,7 @@ class EtcdConnection:
             was_full = self.monitor.status.is_full
             await self.monitor.measure(self.state.keys)
             if self.monitor.status.is_full and not was_full:
-                with contextlib.suppress(DatastoreError):
+                with contextlib.suppress(ExternalDatastoreError):
                     await self._make_room()
             try:
                 spec = await asyncio.to_thread(files.read_spec, self._directory)
@@ -113,7 +113,7 @@ class EtcdConnection:
                         spec=spec, state_id=self.access.state_id, sealing_key=self.access.sealing_key
                     )
                 self.file_problem = None
-            except DatastoreError as error:  # the working connections stay
+            except ExternalDatastoreError as error:  # the working connections stay
                 self.file_problem = error
             await asyncio.sleep(_MONITOR_S)
 

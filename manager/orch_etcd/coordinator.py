@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Coroutine
 from typing import Any
 
-from orch_consensus.engine import LeadershipChange, Member, Observer, Suffrage, term_after_restore
-from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError, NotLeader, Removed
+from orch_consensus.datastore import LeadershipChange, Member, Observer, Suffrage, term_after_restore
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError, FatalError, NotLeader, Removed
 from orch_consensus.exit_watch import wait_for_exit
 from orch_consensus.leadership import LeadershipFeed
 from orch_etcd.applied_state import AppliedState
@@ -38,7 +38,7 @@ _POLL_S = 1.0
 _RETRY_S = 0.25
 #: How long a leader has to show that it is running, if it refuses connections from most managers.
 _PROBE_S = 0.02
-#: The same if it refuses only a minority, which suggests a firewall. The embedded engine tolerates as long a stall.
+#: The same if it refuses only a minority, which suggests a firewall. The embedded datastore tolerates as long a stall.
 _MINORITY_PROBE_S = defaults.RAFT_ELECTION_MS / 1000
 _SNAPSHOT_RETRY_S = 10.0
 #: The share of etcd's quota that the entries between two snapshots may take.
@@ -68,7 +68,7 @@ class Coordinator:
         feed.publish(self.leadership)
         #: The latest meta keys, or None while etcd cannot be read.
         self.view: View | None = None
-        self.problem: DatastoreError | None = None
+        self.problem: ExternalDatastoreError | None = None
         #: Set while this manager leads.
         self.writer: Writer | None = None
         #: Set once this manager leads, follows or knows why it cannot.
@@ -88,7 +88,7 @@ class Coordinator:
                 keys = (await self._connection.open()).keys
                 watch = self._connection.client.watch(keys.meta, keys.written, lambda _: self.refresh())
                 await run_together(watch, self._follow_and_lead())
-            except DatastoreError as error:
+            except ExternalDatastoreError as error:
                 if self.problem is None or self.problem.reason != error.reason:
                     _log.error("etcd.unusable", reason=error)
                 self.problem = error
@@ -238,7 +238,7 @@ class Coordinator:
         view = self.view
         raft_id = self._connection.member.raft_id
         if view is not None and view.leader == leader and self._may_lead():
-            with contextlib.suppress(DatastoreError):
+            with contextlib.suppress(ExternalDatastoreError):
                 # A firewall can refuse connections too, so the leader gets a chance to object.
                 no_answer_condition = await self._connection.state.probe(leader, raft_id)
                 for _ in range(math.ceil(_MINORITY_PROBE_S / _PROBE_S)):
@@ -258,7 +258,7 @@ class Coordinator:
     # ---- leading ---------------------------------------------------------------------------------
 
     async def _lead(self, leader: Leader) -> None:
-        """Leads for one term. Raises `LeadershipLost` or `DatastoreError` at its end."""
+        """Leads for one term. Raises `LeadershipLost` or `ExternalDatastoreError` at its end."""
         self._led_term = leader.term
         writer = self.writer = Writer(self._connection.state, self._local, leader, self._observer, self._on_applied)
         self._announce(leader)
@@ -272,7 +272,7 @@ class Coordinator:
                 self._wait_for_lease_end(),
                 self._hand_over_when_isolated(leader),
             )
-        except DatastoreError as error:
+        except ExternalDatastoreError as error:
             reason = error.reason
             raise
         except LeadershipLost:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from google.protobuf import json_format
 
-from orch_consensus.errors import DataKeyError, DatastoreError, DurabilityLost, MemberFileCorrupt, StateLocked
+from orch_consensus.errors import DataKeyError, DurabilityLost, ExternalDatastoreError, MemberFileCorrupt, StateLocked
 from orch_consensus.files import OsFiles
 from orch_consensus.key_file import read_key_file, write_key_file
 from orch_consensus.keys import Keyring
@@ -57,7 +57,7 @@ def write_directory(directory: Path, access: DatastoreAccess, raft_id: int, unlo
 
 
 def write_spec(directory: Path, spec: DatastoreSpec) -> None:
-    """Replaces the settings. A running engine follows within seconds. Raises OSError on failure."""
+    """Replaces the settings. A running datastore follows within seconds. Raises OSError on failure."""
     write_file(directory / _SPEC, json_format.MessageToJson(spec, preserving_proto_field_name=True).encode() + b"\n")
 
 
@@ -88,13 +88,13 @@ def read_spec(directory: Path) -> DatastoreSpec:
     """Reads the settings.
 
     Raises:
-        DatastoreError: The file is unreadable or not valid.
+        ExternalDatastoreError: The file is unreadable or not valid.
     """
     try:
         return checked_spec(json_format.Parse((directory / _SPEC).read_bytes(), DatastoreSpec()))
     except (OSError, ValueError, json_format.ParseError, InvalidDatastore) as error:
         reason = f"{directory / _SPEC} cannot be used ({' '.join(str(error).split())})"
-        raise DatastoreError(reason, "correct it, or copy it from another manager") from error
+        raise ExternalDatastoreError(reason, "correct it, or copy it from another manager") from error
 
 
 def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAccess:
@@ -103,7 +103,7 @@ def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAc
     Raises:
         StateLocked: The key file is sealed, and the unlock key is missing or wrong.
         MemberFileCorrupt: See `read_member`.
-        DatastoreError: The settings or the key file cannot be used.
+        ExternalDatastoreError: The settings or the key file cannot be used.
     """
     try:
         key = read_key_file(OsFiles(), directory / _KEY, unlock_key).format()
@@ -111,5 +111,5 @@ def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAc
         raise
     except DataKeyError as error:
         reason = f"the sealing key, {directory / _KEY}, is missing, malformed or accessible to other users"
-        raise DatastoreError(reason, "copy it from another manager, with mode 600") from error
+        raise ExternalDatastoreError(reason, "copy it from another manager, with mode 600") from error
     return DatastoreAccess(spec=read_spec(directory), state_id=read_member(directory).state_id, sealing_key=key)

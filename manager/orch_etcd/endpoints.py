@@ -16,7 +16,7 @@ import grpc
 import grpc.aio
 from cryptography import x509
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_etcd.errors import NoQuorum
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_rpc.channels import CLIENT_OPTIONS
@@ -71,7 +71,7 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     """Reads the TLS files.
 
     Raises:
-        DatastoreError: A file is missing or malformed, or the key does not belong to the certificate.
+        ExternalDatastoreError: A file is missing or malformed, or the key does not belong to the certificate.
     """
     # A joining manager receives the CA in `ca_pem`, and need not have the file.
     has_ca_file = spec.ca_file and (not spec.ca_pem or os.path.exists(spec.ca_file))  # noqa: PTH110  # never raises
@@ -83,14 +83,14 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
         context = ssl.create_default_context(cadata=ca.decode("ascii") or None)
     except ssl.SSLError:
         reason = f"{spec.ca_file} is not a certificate in PEM format"
-        raise DatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
+        raise ExternalDatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
     ca = b"".join(block + b"\n" for block in _CERTIFICATE.findall(ca))  # The file may also hold a key.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in gRPC
     context.minimum_version = ssl.TLSVersion.TLSv1_3  # see orch_rpc
     expiry_unix_ms = 0
     if certificate:
         reason = f"{spec.cert_file} and {spec.key_file} are not a certificate and its key"
-        mismatch = DatastoreError(reason, "use a matching pair in PEM format, without a passphrase")
+        mismatch = ExternalDatastoreError(reason, "use a matching pair in PEM format, without a passphrase")
         try:
             context.load_cert_chain(spec.cert_file, spec.key_file, password="")
             expiry_unix_ms = int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp() * 1000)
@@ -108,10 +108,12 @@ def _read(path: str, what: str) -> bytes:
     advice = "put the file there, on this manager's host"
     try:
         if not 0 < Path(path).stat().st_size < _FILE_BYTES:  # pipes and devices have no size
-            raise DatastoreError(f"the {what} for etcd, {path}, is empty or too large", advice)
+            raise ExternalDatastoreError(f"the {what} for etcd, {path}, is empty or too large", advice)
         return Path(path).read_bytes()
     except OSError as error:
-        raise DatastoreError(f"the {what} for etcd, {path}, cannot be read ({error.strerror})", advice) from error
+        raise ExternalDatastoreError(
+            f"the {what} for etcd, {path}, cannot be read ({error.strerror})", advice
+        ) from error
 
 
 class EtcdEndpoint:
@@ -145,48 +147,50 @@ class EtcdEndpoint:
             return 0
         return int(quota) if 0 < quota < 1 << 63 else 0
 
-    def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:  # noqa: PLR0911  # one for each cause
+    def explain(self, failure: grpc.aio.AioRpcError) -> ExternalDatastoreError:  # noqa: PLR0911  # one for each cause
         """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
         details = failure.details() or ""
         if isinstance(failure, StrayAnswer):
-            return DatastoreError(STRAY, STRAY_ADVICE)
+            return ExternalDatastoreError(STRAY, STRAY_ADVICE)
         # These texts come from etcd and gRPC, whose status codes do not tell the causes apart.
         if "no leader" in details:
             return NoQuorum("has no quorum", "start or reconnect more than half of etcd's members")
         if "for learner" in details:
-            return DatastoreError("is a learner", "promote it with `etcdctl member promote`")
+            return ExternalDatastoreError("is a learner", "promote it with `etcdctl member promote`")
         try:
             is_etcd = b"etcdserver" in self._get("/version")
         except (OSError, http.client.HTTPException) as error:
             return self._connection_error(error)
         if not is_etcd or failure.code() is grpc.StatusCode.UNIMPLEMENTED:
-            return DatastoreError("does not serve etcd's API", "use etcd's client URL, not its peer URL")
+            return ExternalDatastoreError("does not serve etcd's API", "use etcd's client URL, not its peer URL")
         if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED or any(text in details for text in _TIMED_OUT):
             return NoQuorum("is too slow or has no quorum", CHECK_ETCD)
         if any(text in details for text in _NO_CONNECTION):
-            return DatastoreError("was unreachable a moment ago", f"try again, and {CHECK_ETCD}")
-        return DatastoreError(f"fails with {details[:200]!r}", CHECK_ETCD)
+            return ExternalDatastoreError("was unreachable a moment ago", f"try again, and {CHECK_ETCD}")
+        return ExternalDatastoreError(f"fails with {details[:200]!r}", CHECK_ETCD)
 
-    def _connection_error(self, error: Exception) -> DatastoreError:  # noqa: PLR0911  # one for each cause
+    def _connection_error(self, error: Exception) -> ExternalDatastoreError:  # noqa: PLR0911  # one for each cause
         alert = str(getattr(error, "reason", ""))
         if isinstance(error, ssl.SSLCertVerificationError):
             advice = "use the CA that signed it (--datastore-cafile) and a host name or address that it lists"
-            return DatastoreError(f"has a certificate that is not trusted ({error.verify_message})", advice)
+            return ExternalDatastoreError(f"has a certificate that is not trusted ({error.verify_message})", advice)
         if "PROTOCOL_VERSION" in alert:
-            return DatastoreError("does not support TLS 1.3", "use Debian's etcd, or version 3.5.8 or later")
+            return ExternalDatastoreError("does not support TLS 1.3", "use Debian's etcd, or version 3.5.8 or later")
         if "ALERT" in alert and not self._tls_files.certificate:
-            return DatastoreError("requires a client certificate", "set --datastore-certfile and --datastore-keyfile")
+            return ExternalDatastoreError(
+                "requires a client certificate", "set --datastore-certfile and --datastore-keyfile"
+            )
         if "ALERT" in alert:
             advice = "use one that etcd's --trusted-ca-file signed for client authentication and that has not expired"
-            return DatastoreError("rejects the client certificate", advice)
+            return ExternalDatastoreError("rejects the client certificate", advice)
         if isinstance(error, ssl.SSLError | ConnectionResetError | BrokenPipeError | http.client.HTTPException):
             advice = "check that it is etcd's client URL, whether it uses http or https, and the client certificate"
-            return DatastoreError("closes the connection", advice)
+            return ExternalDatastoreError("closes the connection", advice)
         if isinstance(error, socket.gaierror):
-            return DatastoreError("has an unknown host name", "correct the URL, or the name's DNS record")
+            return ExternalDatastoreError("has an unknown host name", "correct the URL, or the name's DNS record")
         advice = "check the URL and the firewall, and that etcd runs and listens there (--listen-client-urls)"
         is_refused = isinstance(error, ConnectionRefusedError)
-        return DatastoreError("refuses the connection" if is_refused else "does not answer", advice)
+        return ExternalDatastoreError("refuses the connection" if is_refused else "does not answer", advice)
 
     def _get(self, path: str) -> bytes:
         connection = (

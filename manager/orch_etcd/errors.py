@@ -1,6 +1,6 @@
-"""The errors that only this engine raises."""
+"""The errors that only this datastore raises."""
 
-from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError, FatalError
 
 
 class QuotaExceeded(DatastoreFull):
@@ -16,11 +16,11 @@ class QuotaExceeded(DatastoreFull):
         self.was_repeated = was_repeated
 
 
-class Obsolete(DatastoreError):
+class Obsolete(ExternalDatastoreError):
     """A request names a lease that has expired or a revision that was compacted."""
 
 
-class NoQuorum(DatastoreError):
+class NoQuorum(ExternalDatastoreError):
     """A member of etcd answers, but has no quorum or is too slow to reach it."""
 
 

@@ -7,7 +7,7 @@ import asyncio
 import errno
 from collections.abc import Callable, Sequence
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.quorum import majority
 from orch_rpc.addresses import parse_address
 

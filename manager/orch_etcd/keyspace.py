@@ -17,7 +17,7 @@ from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.keys import KEY_ID_BYTES, SALT_BYTES, Keyring, new_salt
 from orch_etcd.records import SnapshotManifest
 from orch_proto import etcd_pb2 as etcd
@@ -85,7 +85,7 @@ class Keyspace:
         return b"%s %s" % (text, tag.hex().encode())
 
     def verify(self, item: etcd.KeyValue) -> list[int]:
-        """Decodes the result of `sign`. Raises `DatastoreError` if it was altered."""
+        """Decodes the result of `sign`. Raises `ExternalDatastoreError` if it was altered."""
         with contextlib.suppress(ValueError):
             *words, _tag = item.value.split()
             numbers = [int(word) for word in words[:2]]  # no signed value has more
@@ -104,7 +104,7 @@ class Keyspace:
         """Decrypts a value.
 
         Raises:
-            DatastoreError: The value was sealed with another key, or was altered.
+            ExternalDatastoreError: The value was sealed with another key, or was altered.
         """
         start = KEY_ID_BYTES + SALT_BYTES
         cipher = self._keyring.cipher(
@@ -115,16 +115,16 @@ class Keyspace:
         except InvalidTag:
             if key != self.manifest:  # which is opened first, so the sealing key is right
                 raise damaged(key) from None
-            raise DatastoreError(
+            raise ExternalDatastoreError(
                 f"this manager's sealing key does not open the state in etcd under {self.prefix}",
                 f"copy {_KEY_FILE} from another manager's state directory. If no manager can open it, {RESTORE_ADVICE}",
             ) from None
 
 
-def damaged(key: bytes) -> DatastoreError:
+def damaged(key: bytes) -> ExternalDatastoreError:
     """Returns the error for a key that is missing or was altered."""
     name = key.decode(errors="replace")
-    return DatastoreError(
+    return ExternalDatastoreError(
         f"the key {name!r} in etcd is missing or was altered", f"undo the change, or {RESTORE_ADVICE}"
     )
 

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_etcd.client import EtcdClient
 
 _RENEWALS_PER_TTL = 6
@@ -27,14 +27,14 @@ class Lease:
         return max(0.0, self._valid_until_s - asyncio.get_running_loop().time()) if self.id else 0.0
 
     async def grant(self) -> None:
-        """Obtains a new lease. Raises `DatastoreError` on failure."""
+        """Obtains a new lease. Raises `ExternalDatastoreError` on failure."""
         asked_s = asyncio.get_running_loop().time()
         granted = await self._client.grant_lease(self._ttl_s)
         self.id = granted.id
         self._valid_until_s = asked_s + granted.ttl_s
 
     async def revoke(self) -> None:
-        """Ends the lease, so that nobody has to wait for it. Raises `DatastoreError` on failure."""
+        """Ends the lease, so that nobody has to wait for it. Raises `ExternalDatastoreError` on failure."""
         lease_id, self.id = self.id, 0
         if lease_id:
             await self._client.revoke_lease(lease_id)
@@ -50,7 +50,7 @@ class Lease:
             if not lease_id or not is_healthy():
                 continue
             asked_s = asyncio.get_running_loop().time()
-            with contextlib.suppress(DatastoreError):  # the engine's own reads find and report the cause
+            with contextlib.suppress(ExternalDatastoreError):  # the datastore's own reads find and report the cause
                 ttl_s = await self._client.renew_lease(lease_id)
                 if self.id == lease_id:  # it may have been revoked during the call
                     was_valid = bool(self.remaining_s)

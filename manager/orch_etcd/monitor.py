@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import grpc.aio
 
-from orch_consensus.engine import DatastoreStatus, EndpointStatus
+from orch_consensus.datastore import EndpointStatus, ExternalDatastoreStatus
 from orch_etcd.client import ATTEMPT_S, CORRUPT, CORRUPT_ADVICE, REQUIRE_LEADER, EtcdClient, refusal_of
 from orch_etcd.endpoints import STRAY, STRAY_ADVICE, EtcdEndpoint
 from orch_etcd.keyspace import Keyspace
@@ -27,7 +27,7 @@ class Monitor:
 
     def __init__(self, client: EtcdClient) -> None:
         self._client = client
-        self.status = DatastoreStatus("", ())
+        self.status = ExternalDatastoreStatus("", ())
         self._measured_quota_s = float("-inf")
 
     @property
@@ -46,7 +46,7 @@ class Monitor:
         reports = await asyncio.gather(
             *(_measure(client, each, keys, quotas.get(each.url)) for each in client.endpoints)
         )
-        self.status = DatastoreStatus(
+        self.status = ExternalDatastoreStatus(
             keys.prefix,
             tuple(_check_membership(report, reports) for report in reports),
             voters=max(report.voters for report in reports) or self.status.voters,
@@ -55,7 +55,7 @@ class Monitor:
         )
 
 
-def _check_membership(report: DatastoreStatus, reports: Sequence[DatastoreStatus]) -> EndpointStatus:
+def _check_membership(report: ExternalDatastoreStatus, reports: Sequence[ExternalDatastoreStatus]) -> EndpointStatus:
     """Returns an endpoint's status, with a problem if it knows of fewer voters than have answered with a quorum.
 
     It is only reported, because the administrator may have meant it to replace the others.
@@ -73,7 +73,7 @@ def _without_subject(reason: str) -> str:
 
 async def _measure(
     client: EtcdClient, endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | None
-) -> DatastoreStatus:
+) -> ExternalDatastoreStatus:
     """Returns what one endpoint knows. Its quota is read if none is given."""
     channel = endpoint.channel
     started_s = time.monotonic()
@@ -85,12 +85,12 @@ async def _measure(
         if cause is None:
             cause = await asyncio.to_thread(endpoint.explain, error)
         failed = EndpointStatus(endpoint.url, _without_subject(cause.reason), advice=cause.advice)
-        return DatastoreStatus(keys.prefix, (failed,))
+        return ExternalDatastoreStatus(keys.prefix, (failed,))
     own = EndpointStatus(endpoint.url, member_id=response.header.member_id, latency_s=time.monotonic() - started_s)
     if response.header.cluster_id != client.cluster_id:
         await client.choose_cluster({endpoint: response.header.cluster_id})
         if response.header.cluster_id != client.cluster_id:
-            return DatastoreStatus(keys.prefix, (EndpointStatus(endpoint.url, STRAY, advice=STRAY_ADVICE),))
+            return ExternalDatastoreStatus(keys.prefix, (EndpointStatus(endpoint.url, STRAY, advice=STRAY_ADVICE),))
     status, members = etcd.StatusResponse(), etcd.MemberListResponse()
     with contextlib.suppress(grpc.aio.AioRpcError):  # etcd may reserve these calls for its administrators
         members = await ClusterStub(channel).MemberList(etcd.Request(), timeout=ATTEMPT_S)
@@ -105,7 +105,7 @@ async def _measure(
         in_use_bytes=max(0, status.in_use_bytes),
         quota_bytes=await asyncio.to_thread(endpoint.quota_bytes) if quota_bytes is None else quota_bytes,
     )
-    return DatastoreStatus(
+    return ExternalDatastoreStatus(
         keys.prefix,
         (own,),
         voters=sum(not member.is_learner for member in members.members),

@@ -1,4 +1,4 @@
-"""Creates, checks and erases a cluster's state in etcd. All coroutines raise `DatastoreError`."""
+"""Creates, checks and erases a cluster's state in etcd. All coroutines raise `ExternalDatastoreError`."""
 
 import asyncio
 import io
@@ -8,8 +8,8 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from orch_consensus.engine import SnapshotWriter
-from orch_consensus.errors import DatastoreError, DatastoreFull
+from orch_consensus.datastore import SnapshotWriter
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_etcd.client import EtcdClient
@@ -28,7 +28,7 @@ def new_access(spec: DatastoreSpec) -> DatastoreAccess:
     """Returns a new state ID and sealing key for checked settings.
 
     Raises:
-        DatastoreError: The TLS files cannot be used.
+        ExternalDatastoreError: The TLS files cannot be used.
     """
     access = DatastoreAccess(spec=spec, state_id=secrets.token_hex(16), sealing_key=Keyring.generate().format())
     access.spec.ca_pem = read_tls_files(spec).ca.decode()
@@ -111,7 +111,9 @@ async def create_state(
         # The result of the transaction proves nothing: a repeated attempt fails if the first has succeeded.
         if [item.value for item in (await state.client.get(keys.state)).kvs] != [description]:
             await state.discard_parts(manifest)
-            raise DatastoreError(f"another cluster has just taken the prefix {keys.prefix} in etcd", _OTHER_PREFIX)
+            raise ExternalDatastoreError(
+                f"another cluster has just taken the prefix {keys.prefix} in etcd", _OTHER_PREFIX
+            )
 
 
 async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, overwrite: bool) -> int:
@@ -130,7 +132,7 @@ async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, over
             and (keys.written not in found or _number(found[keys.written]) <= index)
         )
         if not overwrite and not is_leftover:
-            raise DatastoreError(
+            raise ExternalDatastoreError(
                 f"etcd already holds a cluster under {keys.prefix}",
                 f"join it with `orch cluster join`, {_OTHER_PREFIX}, or erase it with --datastore-overwrite",
             )
@@ -138,7 +140,7 @@ async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, over
             return term_revision
         if loop.time() >= until_s:
             reason = f"the cluster under {keys.prefix} in etcd still has running managers"
-            raise DatastoreError(reason, f"stop them first, or {_OTHER_PREFIX}")
+            raise ExternalDatastoreError(reason, f"stop them first, or {_OTHER_PREFIX}")
         await asyncio.sleep(_POLL_S)
 
 
@@ -155,9 +157,11 @@ async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
         if keys.state not in found or describe(found[keys.state])["id"] != access.state_id:
             return
         if any(key.startswith(keys.alive) for key in found.keys() - {keys.alive_key(last_member)}):
-            raise DatastoreError("another manager is still using it", "make that manager leave first")
+            raise ExternalDatastoreError("another manager is still using it", "make that manager leave first")
         if keys.term in found and 0 < access.known_term < _number(found[keys.term]):
-            raise DatastoreError("another manager has led it since", "check whether that manager still needs it")
+            raise ExternalDatastoreError(
+                "another manager has led it since", "check whether that manager still needs it"
+            )
         try:
             is_same_state = is_unchanged(keys.state, found[keys.state].mod_revision)
             await state.client.transact([is_same_state], [delete(keys.root, end_of(keys.root))])

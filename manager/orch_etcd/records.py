@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange, Suffrage
+from orch_consensus.datastore import Member, MembershipAction, MembershipChange, Suffrage
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.membership import Membership, SnapshotMeta
 

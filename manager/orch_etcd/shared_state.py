@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.membership import SnapshotMeta
 from orch_etcd.client import BULK_ATTEMPT_S, EtcdClient
 from orch_etcd.errors import Obsolete
@@ -57,7 +57,7 @@ class View:
 
 
 class SharedState:
-    """One cluster's state in etcd. All methods raise `DatastoreError`."""
+    """One cluster's state in etcd. All methods raise `ExternalDatastoreError`."""
 
     def __init__(self, client: EtcdClient, keys: Keyspace) -> None:
         self.client = client
@@ -71,11 +71,11 @@ class SharedState:
         if len(found) >= _META_KEYS:
             raise damaged(keys.meta + b"*")
         if keys.state not in found:
-            raise DatastoreError(
+            raise ExternalDatastoreError(
                 f"etcd holds no cluster under {keys.prefix}", f"check the endpoints, or {RESTORE_ADVICE}"
             )
         if describe(found[keys.state])["id"] != keys.state_id:
-            raise DatastoreError(
+            raise ExternalDatastoreError(
                 f"etcd holds another cluster's state under {keys.prefix}",
                 "check the endpoints. If a backup was restored, this node returns as a worker once it reaches the new "
                 "manager. If the cluster was replaced, run `orch cluster leave --force` and join again",
@@ -179,14 +179,14 @@ class SharedState:
                 key = self.keys.part(manifest, number)
                 sealed = self.keys.seal(key, data[number * _PART_BYTES : (number + 1) * _PART_BYTES])
                 await self.client.transact([], [put(key, sealed)], attempt_s=BULK_ATTEMPT_S)
-        except DatastoreError:
+        except ExternalDatastoreError:
             await self.discard_parts(manifest)
             raise
         return manifest
 
     async def discard_parts(self, manifest: SnapshotManifest) -> None:
         """Deletes the data of a snapshot that will never be used. If that fails, a later snapshot deletes it."""
-        with contextlib.suppress(DatastoreError):
+        with contextlib.suppress(ExternalDatastoreError):
             await self.client.delete(self.keys.parts(manifest), end_of(self.keys.parts(manifest)))
 
     def switch_to(self, manifest: SnapshotManifest) -> list[etcd.RequestOp]:
@@ -220,4 +220,4 @@ def describe(item: etcd.KeyValue) -> dict[str, str]:
             return {name: str(fields[name]) for name in ("id", "cluster")}
     except (ValueError, KeyError, TypeError, RecursionError):
         raise damaged(item.key) from None
-    raise DatastoreError("the state in etcd was written by a newer version of orch", "install that version")
+    raise ExternalDatastoreError("the state in etcd was written by a newer version of orch", "install that version")

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from orch_consensus.engine import Observer
+from orch_consensus.datastore import Observer
 from orch_consensus.entries import Entry, EntryKind
-from orch_consensus.errors import DatastoreError, NotLeader, ProposalError
+from orch_consensus.errors import ExternalDatastoreError, NotLeader, ProposalError
 from orch_consensus.membership import SnapshotMeta
 from orch_consensus.proposals import Proposal
 from orch_etcd.applied_state import AppliedState
@@ -27,7 +27,7 @@ _FINISH_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class EtcdOptions:
-    """The tunable settings of the engine."""
+    """The tunable settings of the datastore."""
 
     #: How long the others wait for a leader whose host is down or cut off.
     lease_s: int = defaults.ETCD_LEASE_MS // 1000
@@ -76,7 +76,7 @@ class Writer:
 
         Raises:
             LeadershipLost: Another manager leads.
-            DatastoreError: etcd does not answer. The term must end, because the last batch may still arrive.
+            ExternalDatastoreError: etcd does not answer. The term must end, because the last batch may still arrive.
         """
         proposals, applied = self._local.proposals, self._local.applied
         while True:
@@ -154,7 +154,7 @@ class Writer:
                 return False
             if compact:
                 await state.client.compact(view.revision)
-        except DatastoreError as error:
+        except ExternalDatastoreError as error:
             _log.warning("etcd.snapshot_failed", index=meta.index, reason=error)
             self._observer.snapshot_failed()
             return False

@@ -25,7 +25,7 @@ def sees_datastore(caller: Caller) -> bool:
     return caller.kind is CallerKind.MANAGER or is_admin(caller)
 
 
-def explain(problem: consensus_errors.DatastoreError, caller: Caller) -> tuple[str, str]:
+def explain(problem: consensus_errors.ExternalDatastoreError, caller: Caller) -> tuple[str, str]:
     """Returns the reason and the advice that a caller may see."""
     if sees_datastore(caller):
         return problem.reason, problem.advice
@@ -68,7 +68,7 @@ def translate_errors(what: str) -> Iterator[None]:
     except consensus_errors.ProposalOutcomeUnknown as error:
         reason = str(error) if _is_trusted() else "the write was interrupted, and may still take effect"
         raise errors.OutcomeUnknown(what, reason, "check the state before retrying") from error
-    except consensus_errors.DatastoreError as error:
+    except consensus_errors.ExternalDatastoreError as error:
         reason, advice = (error.reason, error.advice) if _is_trusted() else explain(error, current_call().caller)
         # Clients retry while the cluster is unavailable, but a full datastore waits for an operator.
         kind = errors.ResourceExhausted if isinstance(error, consensus_errors.DatastoreFull) else errors.Unavailable

@@ -1,6 +1,6 @@
 """Creates, restores or erases the state while no manager is running. orchd runs `python -m orch_manager.prepare ...`.
 
-Standard input holds a serialised `DatastoreSpec`, which is empty for the embedded engine. The program prints a JSON
+Standard input holds a serialised `DatastoreSpec`, which is empty for the embedded datastore. The program prints a JSON
 object: `node_id` and `cluster_id` after a restore, or `code` and `error` (as in a `CallError`) with exit status 1.
 """
 
@@ -12,9 +12,9 @@ import json
 import sys
 from pathlib import Path
 
-from orch_consensus.engine import Member
-from orch_consensus.errors import ConsensusError, DatastoreError
-from orch_manager import engines
+from orch_consensus.datastore import Member
+from orch_consensus.errors import ConsensusError, ExternalDatastoreError
+from orch_manager import datastores
 from orch_manager.restore import restore, write
 from orch_manager.state.autolock import current_key, format_key
 from orch_model.datastore import InvalidDatastore
@@ -28,8 +28,10 @@ from orch_support.state_files import write_file
 
 
 async def _init(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str, str]:
-    member = Member(engines.new_raft_id(), arguments.node_id, arguments.advertise_address)
-    await engines.create_state(arguments.state_dir, member, arguments.cluster_id, spec, overwrite=arguments.overwrite)
+    member = Member(datastores.new_raft_id(), arguments.node_id, arguments.advertise_address)
+    await datastores.create_state(
+        arguments.state_dir, member, arguments.cluster_id, spec, overwrite=arguments.overwrite
+    )
     return {}
 
 
@@ -45,7 +47,7 @@ async def _restore(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[s
 
 
 async def _erase(arguments: argparse.Namespace, _spec: DatastoreSpec) -> dict[str, str]:
-    await engines.erase_state(arguments.state_dir)
+    await datastores.erase_state(arguments.state_dir)
     return {}
 
 
@@ -62,7 +64,7 @@ def _run(arguments: argparse.Namespace) -> dict[str, str]:
         return asyncio.run(action(arguments, DatastoreSpec.FromString(sys.stdin.buffer.read())))
     except InvalidDatastore as error:
         raise InvalidArgument(what, error.why, error.advice) from error
-    except DatastoreError as error:
+    except ExternalDatastoreError as error:
         raise FailedPrecondition(what, error.reason, error.advice) from error
     except (ConsensusError, OSError) as error:
         raise FailedPrecondition(what, str(error)) from error

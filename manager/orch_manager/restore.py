@@ -1,4 +1,4 @@
-"""Rebuilds a manager's state and identity from a backup, whichever engine it came from.
+"""Rebuilds a manager's state and identity from a backup, whichever datastore it came from.
 
 The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, services,
 secrets and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former
@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_consensus.engine import Member, term_after_restore
+from orch_consensus.datastore import Member, term_after_restore
 from orch_consensus.errors import StateUnsupported
-from orch_manager import engines
+from orch_manager import datastores
 from orch_manager.backups.restored_state import pause_backups, remove_nodes
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
@@ -118,10 +118,10 @@ def _state_of(items: Sequence[StoreObject]) -> State:
 
 
 async def write(restored: Restored, state_dir: Path, address: str, spec: DatastoreSpec, *, overwrite: bool) -> None:
-    """Writes the state to the directory or to etcd. See `engines.create_state`."""
-    await engines.create_state(
+    """Writes the state to the directory or to etcd. See `datastores.create_state`."""
+    await datastores.create_state(
         state_dir,
-        Member(engines.new_raft_id(), restored.node.id, address),
+        Member(datastores.new_raft_id(), restored.node.id, address),
         restored.cluster.id,
         spec,
         overwrite=overwrite,

@@ -5,7 +5,7 @@ import secrets
 import time
 from dataclasses import dataclass, field
 
-from orch_consensus.errors import EngineStopped
+from orch_consensus.errors import DatastoreStopped
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import ConfirmedRead
 
@@ -70,7 +70,7 @@ class ReadBarriers:
                         reader.set_result(applied_index)
         self._confirmed = [(index, readers) for index, readers in self._confirmed if index > applied_index]
 
-    def stop(self, error: EngineStopped) -> None:
+    def stop(self, error: DatastoreStopped) -> None:
         """Fails all waiting readers."""
         readers = [*self._queued, *(reader for waiting in self._rounds.values() for reader in waiting.readers)]
         readers += [reader for _, confirmed in self._confirmed for reader in confirmed]

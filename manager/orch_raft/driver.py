@@ -1,7 +1,7 @@
-"""The consensus engine that a manager runs, for clusters of any size.
+"""The datastore that a manager runs, for clusters of any size.
 
-The engine owns the resources: it opens the state directory, starts the `RaftLoop` and releases everything on shutdown.
-The loop owns all Raft state.
+The datastore owns the resources: it opens the state directory, starts the `RaftLoop` and releases everything on
+shutdown. The loop owns all Raft state.
 """
 
 import asyncio
@@ -12,9 +12,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from orch_consensus.engine import (
+from orch_consensus.datastore import (
     Applied,
-    EngineStatus,
+    DatastoreStatus,
     LeadershipChange,
     Member,
     MembershipChange,
@@ -23,7 +23,7 @@ from orch_consensus.engine import (
     StateMachine,
 )
 from orch_consensus.errors import (
-    EngineStopped,
+    DatastoreStopped,
     FatalError,
     MembershipError,
     NotLeader,
@@ -37,7 +37,7 @@ from orch_raft.core.messages import Message
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import Recovered, RefusalReason, Refused
 from orch_raft.event_loop import RaftLoop
-from orch_raft.limits import TICKS_PER_HEARTBEAT, EngineOptions
+from orch_raft.limits import TICKS_PER_HEARTBEAT, RaftOptions
 from orch_raft.log_worker import LogWorker
 from orch_raft.quorum import MajorityQuorum
 from orch_raft.storage import RecoveredState, Storage, open_storage
@@ -50,8 +50,8 @@ _HANDOVER_TIMEOUT_S = 1.0
 _READ_TIMEOUT_S = 10.0
 
 
-class ReplicatedEngine:
-    """A `ConsensusEngine` built on the Raft core. It must be used from a single event loop.
+class EmbeddedDatastore:
+    """A `Datastore` built on the Raft core. It must be used from a single event loop.
 
     Args:
         directory: The state directory, set up by `storage.bootstrap_cluster` or `storage.prepare_joiner`.
@@ -72,7 +72,7 @@ class ReplicatedEngine:
         state_machine: StateMachine,
         *,
         transport: Transport | None = None,
-        options: EngineOptions | None = None,
+        options: RaftOptions | None = None,
         observer: Observer | None = None,
         files: Files | None = None,
         unlock_key: bytes | None = None,
@@ -81,7 +81,7 @@ class ReplicatedEngine:
         self._directory = directory
         self._state_machine = state_machine
         self._transport = transport
-        self._options = options or EngineOptions()
+        self._options = options or RaftOptions()
         self._observer = observer or Observer()
         self._files = files
         self._unlock_key = unlock_key
@@ -100,7 +100,7 @@ class ReplicatedEngine:
     async def start(self) -> None:
         """Recovers from disk and starts as a follower, or as the leader if this member is the only voter."""
         if self._disk is not None or self._stopping:
-            raise EngineStopped("an engine can only be started once")
+            raise DatastoreStopped("a datastore can only be started once")
         self._disk = LogWorker("raft-log")
         try:
             self._storage, recovered = await self._disk.run(self._open)
@@ -124,14 +124,14 @@ class ReplicatedEngine:
         )
 
     async def stop(self) -> None:
-        """Stops the engine. A leader first tries to transfer its leadership."""
+        """Stops the datastore. A leader first tries to transfer its leadership."""
         if self._stopping:
             await self._stopped.wait()
             return
         await self._hand_over()
         self._stopping = True
         if self._loop is not None:
-            await self._loop.finish(EngineStopped("the engine was stopped"))
+            await self._loop.finish(DatastoreStopped("the datastore was stopped"))
         await self._release()
         if self._loop is not None and self._failure is None:
             self._loop.mark_stopped()
@@ -139,7 +139,7 @@ class ReplicatedEngine:
         self._stopped.set()
 
     async def wait_stopped(self) -> None:
-        """Waits for the engine to stop, and raises the `FatalError` if it failed."""
+        """Waits for the datastore to stop, and raises the `FatalError` if it failed."""
         await self._stopped.wait()
         if self._failure is not None:
             raise self._failure
@@ -147,7 +147,7 @@ class ReplicatedEngine:
     # ---- writing and reading ---------------------------------------------------------------------
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """Proposes an entry and waits until it is applied. Raises as `ConsensusEngine.propose` does."""
+        """Proposes an entry and waits until it is applied. Raises as `Datastore.propose` does."""
         try:
             proposal = self._require_leader().propose(data, timeout_s)
             applied = await proposal.outcome
@@ -176,11 +176,11 @@ class ReplicatedEngine:
         """The current members."""
         return () if self._loop is None else self._loop.membership.members
 
-    def status(self) -> EngineStatus:
+    def status(self) -> DatastoreStatus:
         """Returns the current status."""
         loop = self._loop
         if loop is None:
-            return EngineStatus.before_start(self._member_id, Role.STOPPED if self._failure is None else Role.FAILED)
+            return DatastoreStatus.before_start(self._member_id, Role.STOPPED if self._failure is None else Role.FAILED)
         return loop.status()
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:
@@ -200,7 +200,7 @@ class ReplicatedEngine:
         Raises:
             MembershipError: The target cannot take over, or did not do so in time.
             NotLeader: This member is not the leader.
-            EngineStopped: The engine is not running.
+            DatastoreStopped: The datastore is not running.
         """
         loop = self._require_leader()
         if (refused := loop.transfer(to_raft_id)) is not None:
@@ -223,7 +223,7 @@ class ReplicatedEngine:
         """Seals the data keys with an unlock key (autolock), or unseals them if it is None.
 
         Raises:
-            EngineStopped: The engine is not running.
+            DatastoreStopped: The datastore is not running.
             DurabilityLost: A disk operation failed.
         """
         self._require_running()
@@ -234,7 +234,7 @@ class ReplicatedEngine:
         """Rotates the data key and waits until no file needs an older key.
 
         Raises:
-            EngineStopped: The engine is not running. An interrupted rotation resumes at the next start.
+            DatastoreStopped: The datastore is not running. An interrupted rotation resumes at the next start.
             DurabilityLost: A disk operation failed.
         """
         loop = self._require_running()
@@ -364,9 +364,9 @@ class ReplicatedEngine:
 
     def _require_running(self) -> RaftLoop:
         if self._failure is not None:
-            raise EngineStopped(f"it failed ({self._failure})")
+            raise DatastoreStopped(f"it failed ({self._failure})")
         if self._stopping or self._loop is None or not self._loop.running:
-            raise EngineStopped("it was stopped" if self._stopping else "it was not started")
+            raise DatastoreStopped("it was stopped" if self._stopping else "it was not started")
         return self._loop
 
     def _require_leader(self) -> RaftLoop:

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 
 from orch_consensus.applier import Applier
-from orch_consensus.engine import (
-    EngineStatus,
+from orch_consensus.datastore import (
+    DatastoreStatus,
     MembershipChange,
     Observer,
     PeerProgress,
@@ -21,13 +21,13 @@ from orch_consensus.engine import (
     StateMachine,
 )
 from orch_consensus.errors import (
-    EngineStopped,
+    DatastoreStopped,
     FatalError,
-    InternalEngineError,
     NotLeader,
     ProposalQueueFull,
     ProposalTooLarge,
     Removed,
+    UnexpectedDatastoreError,
 )
 from orch_consensus.leadership import LeadershipFeed
 from orch_consensus.membership import SnapshotMeta
@@ -37,7 +37,7 @@ from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import Ready, Refused
 from orch_raft.inbox import Inbox
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log_worker import LogWorker
 from orch_raft.log_writer import LogWriter
 from orch_raft.role_tracker import RoleTracker
@@ -69,7 +69,7 @@ class RaftLoop:
         transport: Transport | None,
         *,
         snapshot: SnapshotMeta,
-        options: EngineOptions,
+        options: RaftOptions,
         observer: Observer,
         feed: LeadershipFeed,
         on_failure: Callable[[FatalError], None],
@@ -128,14 +128,14 @@ class RaftLoop:
         if self._failure is not None:
             raise self._failure
 
-    async def finish(self, error: EngineStopped) -> None:
+    async def finish(self, error: DatastoreStopped) -> None:
         """Completes pending writes and fails the remaining requests."""
         self._stopping = True
         if self._failure is None:
             await self._writer.wait_idle()
             self._run_once()
         self.running = False
-        self._proposals.drop_in_flight("the engine was stopped before it was committed")
+        self._proposals.drop_in_flight("the datastore was stopped before it was committed")
         self._refuse_all(error)
 
     def halt(self) -> None:
@@ -167,11 +167,11 @@ class RaftLoop:
         self.running = False
         self._writer.stop()
         self._proposals.drop_in_flight(str(error))
-        self._refuse_all(EngineStopped(f"it failed ({error})"))
+        self._refuse_all(DatastoreStopped(f"it failed ({error})"))
         self._on_failure(error)
         self._roles.end(Role.FAILED)
 
-    def _refuse_all(self, error: EngineStopped) -> None:
+    def _refuse_all(self, error: DatastoreStopped) -> None:
         self._proposals.refuse_waiting(error)
         self._barriers.stop(error)
 
@@ -264,11 +264,11 @@ class RaftLoop:
         """The current term."""
         return self._roles.term
 
-    def status(self) -> EngineStatus:
+    def status(self) -> DatastoreStatus:
         """Returns the current status."""
         core, roles = self._core, self._roles
         peers = core.peers() if roles.role is Role.LEADER else ()
-        return EngineStatus(
+        return DatastoreStatus(
             member_id=core.raft_id,
             role=roles.role,
             term=roles.term,
@@ -307,7 +307,7 @@ class RaftLoop:
             self.fail(error)
         except Exception as error:
             _log.exception("raft.internal_error", error)
-            self.fail(InternalEngineError(error))
+            self.fail(UnexpectedDatastoreError(error))
 
     def _iterate(self) -> None:
         core = self._core

@@ -5,13 +5,13 @@ from collections import deque
 from collections.abc import Sequence
 
 from orch_raft.core.messages import Message
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 
 
 class Inbox:
     """Messages waiting to be stepped. Producers apply backpressure by calling `wait_for_room`."""
 
-    def __init__(self, options: EngineOptions) -> None:
+    def __init__(self, options: RaftOptions) -> None:
         self._options = options
         self._messages: deque[Message] = deque()
         self._data_bytes = 0

@@ -1,4 +1,4 @@
-"""Limits and intervals of the consensus engine."""
+"""Limits and intervals of the datastore."""
 
 from dataclasses import dataclass
 
@@ -17,8 +17,8 @@ TICKS_PER_HEARTBEAT = 2
 
 
 @dataclass(frozen=True, slots=True)
-class EngineOptions:
-    """The tunable settings of the engine."""
+class RaftOptions:
+    """The tunable settings of the datastore."""
 
     #: Maximum size of a proposal.
     max_proposal_bytes: int = ENTRY_BYTES

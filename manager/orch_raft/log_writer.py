@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from orch_consensus.engine import SnapshotInstaller
+from orch_consensus.datastore import SnapshotInstaller
 from orch_consensus.entries import Entry
-from orch_consensus.errors import FatalError, InternalEngineError
+from orch_consensus.errors import FatalError, UnexpectedDatastoreError
 from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
 from orch_raft.core.node import RaftNode
@@ -133,7 +133,7 @@ class LogWriter:
             await self._disk.run(partial(self._storage.log.append, (), hard_state))
 
     def stop(self) -> None:
-        """Ignores all further write results, after the engine has failed."""
+        """Ignores all further write results, after the datastore has failed."""
         self._failed = True
         self._idle.set()
 
@@ -192,5 +192,5 @@ class LogWriter:
             return False
         if error is None:
             return True
-        self._events.fail(error if isinstance(error, FatalError) else InternalEngineError(error))
+        self._events.fail(error if isinstance(error, FatalError) else UnexpectedDatastoreError(error))
         return False

@@ -1,6 +1,6 @@
 """The encoding of the membership in snapshots and log entries."""
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange, Suffrage
+from orch_consensus.datastore import Member, MembershipAction, MembershipChange, Suffrage
 from orch_consensus.membership import Membership
 from orch_proto import raft_pb2
 

@@ -9,7 +9,7 @@ MAX_RECOMMENDED: Final = 7
 
 
 class MajorityQuorum(Quorum):
-    """The rules of the embedded engine."""
+    """The rules of the embedded datastore."""
 
     def needed(self, voters: int) -> int:
         """Returns a majority."""

@@ -8,12 +8,12 @@ are rejected.
 import time
 from pathlib import Path
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage, term_after_restore
+from orch_consensus.datastore import Member, MembershipAction, MembershipChange, Observer, Suffrage, term_after_restore
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import MembershipError
 from orch_consensus.files import Files
 from orch_consensus.membership import Membership
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log.records import HardState
 from orch_raft.membership_encoding import decode_change, encode_change
 from orch_raft.storage import RecoveredState, open_storage
@@ -27,7 +27,7 @@ def force_new_cluster(
     *,
     files: Files | None = None,
     unlock_key: bytes | None = None,
-    options: EngineOptions | None = None,
+    options: RaftOptions | None = None,
 ) -> tuple[Member, ...]:
     """Makes the owner of a state directory the only member of its cluster. Idempotent.
 
@@ -46,7 +46,7 @@ def force_new_cluster(
         DurabilityLost: A disk operation failed.
     """
     storage, recovered = open_storage(
-        directory, files=files, options=options or EngineOptions(), observer=Observer(), unlock_key=unlock_key
+        directory, files=files, options=options or RaftOptions(), observer=Observer(), unlock_key=unlock_key
     )
     try:
         own_id = storage.member.raft_id

@@ -1,6 +1,6 @@
 """Tracks this member's role and publishes leadership changes."""
 
-from orch_consensus.engine import LeadershipChange, Role
+from orch_consensus.datastore import LeadershipChange, Role
 from orch_consensus.leadership import LeadershipFeed
 from orch_raft.core.messages import NO_MEMBER
 from orch_raft.core.node import RaftNode

@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 
-from orch_consensus.engine import Observer, SnapshotWriter, StateMachine
+from orch_consensus.datastore import Observer, SnapshotWriter, StateMachine
 from orch_consensus.errors import FatalError, SnapshotRefused
 from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log.snapshots import SnapshotReceiver, SnapshotStore
 from orch_raft.log_worker import LogWorker
 from orch_raft.storage import Storage
@@ -31,7 +31,7 @@ class Snapshotter:
         disk: LogWorker,
         state_machine: StateMachine,
         *,
-        options: EngineOptions,
+        options: RaftOptions,
         observer: Observer,
         last_index: int,
     ) -> None:
@@ -87,7 +87,7 @@ class Snapshotter:
         self._keys_retired.clear()
 
     async def wait_keys_retired(self) -> None:
-        """Waits until the old data keys are dropped or the engine stops."""
+        """Waits until the old data keys are dropped or the datastore stops."""
         await self._keys_retired.wait()
 
     async def close(self) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_consensus.engine import Member, Observer, SnapshotWriter
+from orch_consensus.datastore import Member, Observer, SnapshotWriter
 from orch_consensus.entries import Entry
 from orch_consensus.errors import AlreadyInitialised, DirectoryInUse, DurabilityLost, NotInitialised, SnapshotCorrupt
 from orch_consensus.files import DirectoryLock, Files, OsFiles
@@ -20,7 +20,7 @@ from orch_consensus.key_file import create_key_file, is_sealed, read_key_file, w
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.ready import NO_SNAPSHOT
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log.durable import DurableLog, LogContents, RecoveredLog
 from orch_raft.log.member_file import MemberFile, MemberPhase
 from orch_raft.log.records import HardState, ReceivedMark
@@ -182,7 +182,7 @@ def bootstrap_cluster(
     member: Member,
     *,
     files: Files | None = None,
-    options: EngineOptions | None = None,
+    options: RaftOptions | None = None,
     write_state: SnapshotWriter | None = None,
     index: int = BOOTSTRAP_INDEX,
     term: int = _BOOTSTRAP_TERM,
@@ -213,7 +213,7 @@ def bootstrap_cluster(
     if write_state is not None:
         index = max(index, BOOTSTRAP_INDEX + 1)  # a snapshot at the bootstrap index has no state
     files = files or OsFiles()
-    options = options or EngineOptions()
+    options = options or RaftOptions()
     try:
         lock = _prepare_directory(directory, files)
         try:
@@ -288,7 +288,7 @@ def open_storage(
     directory: Path,
     *,
     files: Files | None = None,
-    options: EngineOptions,
+    options: RaftOptions,
     observer: Observer,
     unlock_key: bytes | None = None,
 ) -> tuple[Storage, RecoveredState]:
@@ -318,7 +318,7 @@ def _open_locked(
     files: Files,
     lock: DirectoryLock,
     *,
-    options: EngineOptions,
+    options: RaftOptions,
     observer: Observer,
     unlock_key: bytes | None,
 ) -> tuple[Storage, RecoveredState]:

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum
 
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 
 #: Number of stalls within the window that triggers a leadership transfer.
 _STALLS = 3
@@ -24,12 +24,12 @@ class Load(IntEnum):
 
 
 class LoopWatchdog:
-    """Measures how late the engine's ticks fire.
+    """Measures how late the datastore's ticks fire.
 
     A delay of half an election timeout counts as a stall, because a longer one risks an election.
     """
 
-    def __init__(self, options: EngineOptions) -> None:
+    def __init__(self, options: RaftOptions) -> None:
         self._tick_s = options.tick_s
         self._stall_s = options.election_ms / 1000 / 2
         self._last_s = self._last_cpu_s = 0.0

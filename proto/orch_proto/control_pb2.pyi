@@ -3037,7 +3037,7 @@ class ClusterInfoResponse(_message.Message):
     MANAGERS_NEEDED_FIELD_NUMBER: _builtins.int
     NO_LEADER_REASON_FIELD_NUMBER: _builtins.int
     NO_LEADER_ADVICE_FIELD_NUMBER: _builtins.int
-    ENGINE_FIELD_NUMBER: _builtins.int
+    DATASTORE_TYPE_FIELD_NUMBER: _builtins.int
     DATASTORE_FIELD_NUMBER: _builtins.int
     UNUSABLE_COPIES_FIELD_NUMBER: _builtins.int
     FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
@@ -3070,7 +3070,7 @@ class ClusterInfoResponse(_message.Message):
     no_leader_reason: _builtins.str
     """Why there is no leader, and what to do about it."""
     no_leader_advice: _builtins.str
-    engine: _builtins.str
+    datastore_type: _builtins.str
     """`embedded` or `etcd`."""
     @_builtins.property
     def cluster(self) -> _objects_pb2.Cluster:
@@ -3155,7 +3155,7 @@ class ClusterInfoResponse(_message.Message):
         managers_needed: _builtins.int = ...,
         no_leader_reason: _builtins.str = ...,
         no_leader_advice: _builtins.str = ...,
-        engine: _builtins.str = ...,
+        datastore_type: _builtins.str = ...,
         datastore: Global___DatastoreInfo | None = ...,
         unusable_copies: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
         faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
@@ -3171,7 +3171,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3489,7 +3489,7 @@ class MigrateRequest(_message.Message):
     """On a cluster that uses etcd, ignore `datastore.skip_compaction`."""
     @_builtins.property
     def datastore(self) -> _datastore_pb2.DatastoreSpec:
-        """Without endpoints, the embedded engine. On a cluster that uses etcd, an empty prefix or file stays as it is."""
+        """Without endpoints, the embedded datastore. On a cluster that uses etcd, an empty prefix or file stays as it is."""
 
     def __init__(
         self,
@@ -3518,7 +3518,7 @@ class MigrateResponse(_message.Message):
     prefix: _builtins.str
     @_builtins.property
     def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Where the state is now. Both are empty for the embedded engine."""
+        """Where the state is now. Both are empty for the embedded datastore."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

@@ -529,7 +529,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Migrate(self, request, context):
-        """Moves the state to another engine, and returns when all managers use it. It is safe to repeat.
+        """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

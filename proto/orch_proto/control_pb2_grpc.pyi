@@ -90,7 +90,7 @@ class ControlStub:
     WaitSealed: _grpc.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]
     """Waits until this manager would need the current unlock key after a restart."""
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
-    """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+    """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
     SetLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]
     """Stores the cluster's login for a registry, in place of an earlier one."""
     ListLogins: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]
@@ -189,7 +189,7 @@ class ControlAsyncStub(ControlStub):
     WaitSealed: _aio.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]  # type: ignore[assignment]
     """Waits until this manager would need the current unlock key after a restart."""
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
-    """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+    """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
     SetLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]  # type: ignore[assignment]
     """Stores the cluster's login for a registry, in place of an earlier one."""
     ListLogins: _aio.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]  # type: ignore[assignment]
@@ -477,7 +477,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.MigrateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.MigrateResponse, _abc.Awaitable[_control_pb2.MigrateResponse]]:
-        """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+        """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
 
     @_abc_1.abstractmethod
     def SetLogin(

@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class DatastoreSpec(_message.Message):
-    """Where the state is kept. Without endpoints, the managers keep it themselves (the embedded engine)."""
+    """Where the state is kept. Without endpoints, the managers keep it themselves (the embedded datastore)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -3740,7 +3740,7 @@ class StoreSnapshotHeader(_message.Message):
     task_record_count: _builtins.int
     """The tasks that follow those objects, each as a StoreChange without what it inherits."""
     retired: _builtins.bool
-    """The state has moved to another engine, and this log accepts no more writes."""
+    """The state has moved to another datastore, and this log accepts no more writes."""
     @_builtins.property
     def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The fragments received so far for a transaction that spans several log entries."""

@@ -72,7 +72,7 @@ class MigrationStep(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     FINISH_FIELD_NUMBER: _builtins.int
     finish: _builtins.bool
-    """Act on the outcome, and confirm that the engine has a leader."""
+    """Act on the outcome, and confirm that the datastore has a leader."""
     @_builtins.property
     def check(self) -> Global___MigrationTarget:
         """Catch up, and check that this datastore answers."""
@@ -148,7 +148,7 @@ class MigrationPlan(_message.Message):
     def target(self) -> Global___MigrationTarget: ...
     @_builtins.property
     def access(self) -> _datastore_pb2.DatastoreAccess:
-        """The new state in etcd. Unset for the embedded engine."""
+        """The new state in etcd. Unset for the embedded datastore."""
 
     def __init__(
         self,
@@ -180,12 +180,12 @@ class StagedMigration(_message.Message):
     NEW_ACCESS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     old_member_id: _builtins.int
-    """This manager's member ID on the old engine."""
+    """This manager's member ID on the old datastore."""
     @_builtins.property
     def membership(self) -> Global___RaftMembership: ...
     @_builtins.property
     def old_access(self) -> _datastore_pb2.DatastoreAccess:
-        """One of these is erased, depending on the outcome. Each is unset for the embedded engine."""
+        """One of these is erased, depending on the outcome. Each is unset for the embedded datastore."""
 
     @_builtins.property
     def new_access(self) -> _datastore_pb2.DatastoreAccess: ...
@@ -631,7 +631,7 @@ Global___GetDatastoreRequest: _TypeAlias = GetDatastoreRequest  # noqa: Y015
 
 @_typing.final
 class GetDatastoreResponse(_message.Message):
-    """Empty for the embedded engine."""
+    """Empty for the embedded datastore."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,10 +1,10 @@
 """Measures how long it takes to deploy and remove 50 and 100 replicas of a sleeping container.
 
-    python tests/bench/deploy_replicas.py [--rounds 3] [--replicas 50 100] [--peer | --engines]
+    python tests/bench/deploy_replicas.py [--rounds 3] [--replicas 50 100] [--peer | --datastores]
 
 `orch deploy` is timed until it reports that all replicas are running, which excludes the 5 s monitor period. `orch
-stack rm` is timed until it exits. --peer alternates with `docker stack deploy` and prints the ratio. --engines
-alternates between two clusters of three managers, one on each engine.
+stack rm` is timed until it exits. --peer alternates with `docker stack deploy` and prints the ratio. --datastores
+alternates between two clusters of three managers, one on each datastore.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     return deployed, time.monotonic() - started
 
 
-def compare_engines(rounds: int, counts: list[int]) -> None:
-    """Deploys on both engines in turns, and prints the ratio of their speeds."""
+def compare_datastores(rounds: int, counts: list[int]) -> None:
+    """Deploys on both datastores in turns, and prints the ratio of their speeds."""
     with three_managers("embedded") as embedded, three_managers("etcd") as on_etcd:
         playgrounds = {"embedded": embedded, "etcd": on_etcd}
         for playground in playgrounds.values():
@@ -73,11 +73,13 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--replicas", type=int, nargs="+", default=[50, 100])
     baseline = parser.add_mutually_exclusive_group()
-    baseline.add_argument("--engines", action="store_true", help="compare the etcd engine with the embedded engine")
+    baseline.add_argument(
+        "--datastores", action="store_true", help="compare the etcd datastore with the embedded datastore"
+    )
     baseline.add_argument("--peer", action="store_true", help="measure Docker Swarm alternately with orch")
     options = parser.parse_args()
-    if options.engines:
-        compare_engines(options.rounds, options.replicas)
+    if options.datastores:
+        compare_datastores(options.rounds, options.replicas)
         return
     if options.peer and (reason := dockerd.unavailable_reason()):
         sys.exit(f"no peer: {reason}")

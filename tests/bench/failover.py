@@ -2,12 +2,12 @@
 
     python tests/bench/failover.py [--rounds 20] [--pause] [--peer] [--datastore embedded|etcd]
 
-Runs three managers with default settings on each engine, and takes one round on each in turn. A client on each follower
-starts a write every 20 ms. The clock stops at the first response to a write that started after the kill. It also
-reports when the first such write on each follower was answered, which is what a client sees that sends only one.
+Runs three managers with default settings on each datastore, and takes one round on each in turn. A client on each
+follower starts a write every 20 ms. The clock stops at the first response to a write that started after the kill. It
+also reports when the first such write on each follower was answered, which is what a client sees that sends only one.
 --pause sends SIGSTOP instead of SIGKILL, so connections stay open. --peer adds rounds on three managers of Docker
 Swarm and on three servers of Nomad, which start afresh each time and get a write every 100 ms.
-`raft_etcd.py --failovers` compares the Raft engine alone with etcd.
+`raft_etcd.py --failovers` compares the embedded datastore alone with etcd.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--pause", action="store_true", help="stop the leader instead of killing it")
-    parser.add_argument("--datastore", choices=DATASTORES, help="measure only this engine")
+    parser.add_argument("--datastore", choices=DATASTORES, help="measure only this datastore")
     parser.add_argument("--peer", action="store_true", help="measure Docker Swarm and Nomad alternately with orch")
     options = parser.parse_args()
     if options.peer and (reason := dockerd.unavailable_reason()):

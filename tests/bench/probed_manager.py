@@ -70,7 +70,7 @@ class ProbedManager(ManagerNode):
         return [round(1000 * stall) for stall in stalls]
 
     async def log_bytes(self) -> int:
-        """Scrapes the metrics, and returns what the embedded engine has written to its log so far."""
+        """Scrapes the metrics, and returns what the embedded datastore has written to its log so far."""
         with suppress(OSError, TimeoutError, IndexError):
             async with asyncio.timeout(9 * PATIENCE):
                 reader, writer = await asyncio.open_connection(self._metrics.host, self._metrics.port)

@@ -14,8 +14,8 @@ from bench.protocol_node import RUNNING, Node, Observations
 from bench.stall_probe import PATIENCE
 from orch_agent.assignments import Assignments
 from orch_agent.daemon.bootstrap import create_trust
-from orch_consensus.engine import Member
-from orch_manager import engines
+from orch_consensus.datastore import Member
+from orch_manager import datastores
 from orch_model.access.certificate_roles import CertificateRole
 from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
@@ -83,8 +83,8 @@ class ProtocolCluster:
     async def start_managers(self, datastore: DatastoreSpec | None) -> None:
         first = self.manager
         if datastore is not None:
-            member = Member(engines.new_raft_id(), first.node_id, str(first.address))
-            await engines.create_state(first.directory / "state", member, CLUSTER_ID, datastore)
+            member = Member(datastores.new_raft_id(), first.node_id, str(first.address))
+            await datastores.create_state(first.directory / "state", member, CLUSTER_ID, datastore)
         first.startup_args += ["--bootstrap", self.folder / "first.pb"]
         for manager in self.managers[1:]:
             manager.startup_args += ["--join", str(first.address)]

@@ -1,4 +1,4 @@
-"""Compares the commit rate of a single manager's Raft engine and store with plain fdatasync.
+"""Compares the commit rate of a single manager's embedded datastore and store with plain fdatasync.
 
 Usage: python tests/bench/raft_commit.py [--directory DIRECTORY] [--rounds N] [--tasks N]
 
@@ -14,12 +14,12 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from orch_consensus.engine import Member, SnapshotInstaller, SnapshotWriter
+from orch_consensus.datastore import Member, SnapshotInstaller, SnapshotWriter
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskState
-from orch_raft.driver import ReplicatedEngine
+from orch_raft.driver import EmbeddedDatastore
 from orch_raft.storage import bootstrap_cluster
 
 PAYLOAD_BYTES = 480
@@ -28,7 +28,7 @@ SECONDS_PER_ROUND = 0.6
 
 
 class NoState:
-    """An empty state machine, so that only the engine is measured."""
+    """An empty state machine, so that only the datastore is measured."""
 
     def apply(self, index: int, term: int, data: bytes) -> object:
         """Does nothing."""
@@ -84,18 +84,18 @@ def report(name: str, rounds: list[tuple[float, float]], bare_per_s: float) -> N
     print(f"{name:34} {per_s:10,.0f} /s   p99 {p99_ms:7.2f} ms   ratio to bare sync {per_s / bare_per_s:6.2f}")
 
 
-async def measure_engine(directory: Path, rounds: int, bare_per_s: float) -> None:
-    """Measures proposals to the engine."""
+async def measure_datastore(directory: Path, rounds: int, bare_per_s: float) -> None:
+    """Measures proposals to the datastore."""
     bootstrap_cluster(directory, Member(1, "bench"))
-    engine = ReplicatedEngine(directory, NoState())
-    await engine.start()
+    datastore = EmbeddedDatastore(directory, NoState())
+    await datastore.start()
     data = os.urandom(PAYLOAD_BYTES)
     for writers in WRITERS:
         figures = [
-            await rate(writers, lambda _writer, _number: engine.propose(data, timeout_s=30)) for _ in range(rounds)
+            await rate(writers, lambda _writer, _number: datastore.propose(data, timeout_s=30)) for _ in range(rounds)
         ]
-        report(f"engine, {writers} writers, {PAYLOAD_BYTES} bytes", figures, bare_per_s)
-    await engine.stop()
+        report(f"datastore, {writers} writers, {PAYLOAD_BYTES} bytes", figures, bare_per_s)
+    await datastore.stop()
 
 
 def new_task(number: int) -> Task:
@@ -111,7 +111,7 @@ def new_task(number: int) -> Task:
 async def measure_store(directory: Path, rounds: int, tasks: int, bare_per_s: float) -> None:
     """Measures task status updates, lookups and a restart of the store."""
     bootstrap_cluster(directory, Member(1, "bench"))
-    store = Store(lambda machine: ReplicatedEngine(directory, machine))
+    store = Store(lambda machine: EmbeddedDatastore(directory, machine))
     await store.start()
     started_s = time.perf_counter()
     for first in range(0, tasks, 1000):
@@ -139,7 +139,7 @@ async def measure_store(directory: Path, rounds: int, tasks: int, bare_per_s: fl
     measure_reads(store, tasks)
     await store.stop()
     started_s = time.perf_counter()
-    store = Store(lambda machine: ReplicatedEngine(directory, machine))
+    store = Store(lambda machine: EmbeddedDatastore(directory, machine))
     await store.start()
     print(
         f"{'store, restart':34} {(time.perf_counter() - started_s) * 1000:10,.0f} ms with {store.counts()[Task]} tasks"
@@ -169,7 +169,7 @@ def main() -> None:
         directory = Path(name)
         bare_per_s = statistics.median(bare_syncs_per_s(directory) for _ in range(arguments.rounds))
         print(f"{'bare write and fdatasync':34} {bare_per_s:10,.0f} /s")
-        asyncio.run(measure_engine(directory / "engine", arguments.rounds, bare_per_s))
+        asyncio.run(measure_datastore(directory / "datastore", arguments.rounds, bare_per_s))
         asyncio.run(measure_store(directory / "store", arguments.rounds, arguments.tasks, bare_per_s))
 
 

@@ -1,12 +1,12 @@
-"""Compares the commit rate of three members of the embedded engine with etcd, or with orch's engine on etcd.
+"""Compares the commit rate of three members of the embedded datastore with etcd, or with orch's etcd datastore.
 
-Usage: python tests/bench/raft_etcd.py [--engines] [--rounds N] [--seconds S] [--failovers N] [--directory DIRECTORY]
+Usage: python tests/bench/raft_etcd.py [--datastores] [--rounds N] [--seconds S] [--failovers N] [--directory DIRECTORY]
 
 Members are separate processes on loopback, with mutual TLS, 480-byte values and synced writes. Each result is the
 median of interleaved rounds. orch proposes inside the leader process, as its control loops do. etcd's writes come over
-one TLS connection from `h2load`, which uses less CPU than etcd's own client. With --engines, they come from the leader
-of three members of the etcd engine instead. Needs `etcd`, `etcdctl` and, without --engines, `h2load` (apt: etcd-server,
-etcd-client, nghttp2-client).
+one TLS connection from `h2load`, which uses less CPU than etcd's own client. With --datastores, they come from the
+leader of three members of the etcd datastore instead. Needs `etcd`, `etcdctl` and, without --datastores, `h2load` (apt:
+etcd-server, etcd-client, nghttp2-client).
 """
 
 import argparse
@@ -32,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import grpc.aio
 
 from bench import comparison
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.membership import Membership
 from orch_etcd.directory import write_directory
 from orch_etcd.provisioning import create_state, new_access
@@ -45,7 +45,7 @@ MEMBERS = (1, 2, 3)
 WRITERS = (1, 16, 256)
 VALUE_BYTES = 480
 TIMEOUT_S = 30.0
-#: The targets for the embedded engine against etcd, and for the etcd engine against the embedded one.
+#: The targets for the embedded datastore against etcd, and for the etcd datastore against the embedded one.
 REQUIRED = {1: 0.9, 16: 2.5, 256: 5.0}
 REQUIRED_ON_ETCD = 0.5
 HEARTBEAT_MS, ELECTION_MS = 100, 1000
@@ -59,7 +59,7 @@ def free_port() -> int:
 
 
 class Orch:
-    """A three-member cluster of orch's embedded engine, or of its etcd engine if an etcd is given."""
+    """A three-member cluster of orch's embedded datastore, or of its etcd datastore if an etcd is given."""
 
     def __init__(self, directory: Path, etcd: EtcdServer | None = None) -> None:
         self._directory = directory
@@ -236,17 +236,17 @@ class Etcd:
 
 
 @asynccontextmanager
-async def systems(directory: Path, *, engines: bool) -> AsyncIterator[dict[str, Orch | Etcd]]:
+async def systems(directory: Path, *, datastores: bool) -> AsyncIterator[dict[str, Orch | Etcd]]:
     """Runs the system to measure and its baseline, and yields them by name in that order."""
     # h2load cannot present a client certificate.
-    flags = [] if engines else ["--client-cert-auth=false", "--trusted-ca-file="]
+    flags = [] if datastores else ["--client-cert-auth=false", "--trusted-ca-file="]
     async with AsyncExitStack() as stack:
         server = EtcdServer(directory / "etcd", members=len(MEMBERS), tls=True, election_ms=ELECTION_MS, flags=flags)
         stack.enter_context(server)
         embedded = Orch(directory / "embedded")
         pair: dict[str, Orch | Etcd] = (
             {"on etcd": Orch(directory / "on-etcd", server), "embedded": embedded}
-            if engines
+            if datastores
             else {"embedded": embedded, "etcd": Etcd(server)}
         )
         for system in pair.values():
@@ -256,10 +256,10 @@ async def systems(directory: Path, *, engines: bool) -> AsyncIterator[dict[str, 
         yield pair
 
 
-async def compare_rates(directory: Path, rounds: int, seconds: float, *, engines: bool) -> None:
+async def compare_rates(directory: Path, rounds: int, seconds: float, *, datastores: bool) -> None:
     """Compares the rates with 1, 16 and 256 writes in flight."""
     figures: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
-    async with systems(directory, engines=engines) as pair:
+    async with systems(directory, datastores=datastores) as pair:
         for _ in range(rounds):
             for writers in WRITERS:
                 for name, system in pair.items():
@@ -270,19 +270,19 @@ async def compare_rates(directory: Path, rounds: int, seconds: float, *, engines
     for writers in WRITERS:
         rows = [[statistics.median(column) for column in zip(*figures[name, writers], strict=True)] for name in pair]
         columns = "".join(f"{per_s:13.0f} {p50_ms:7.2f} {p99_ms:7.2f}" for per_s, p50_ms, p99_ms in rows)
-        wanted = REQUIRED_ON_ETCD if engines else REQUIRED[writers]
+        wanted = REQUIRED_ON_ETCD if datastores else REQUIRED[writers]
         print(f"{writers:9}{columns} {rows[0][0] / rows[1][0]:6.2f} {wanted:7.1f}")
-        if not engines and writers != WRITERS[-1]:
+        if not datastores and writers != WRITERS[-1]:
             ours_s, theirs_s = ([1000 / row[0]] for row in rows)
             comparison.report(f"Commit 1,000 writes, {writers} in flight", "etcd", ours_s, theirs_s)
-    if not engines:
+    if not datastores:
         print("Both of etcd's latencies are the mean, because h2load reports no percentiles.")
 
 
-async def compare_failovers(directory: Path, trials: int, *, engines: bool) -> None:
+async def compare_failovers(directory: Path, trials: int, *, datastores: bool) -> None:
     """Compares the time from killing the leader to the next commit."""
     times_s: dict[str, list[float]] = {}
-    async with systems(directory, engines=engines) as pair:
+    async with systems(directory, datastores=datastores) as pair:
         for _ in range(trials):
             for name, system in pair.items():
                 times_s.setdefault(name, []).append(await system.fail_over())
@@ -296,20 +296,22 @@ def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--directory", type=Path, help="a directory on the disk to measure")
-    parser.add_argument("--engines", action="store_true", help="compare the etcd engine with the embedded engine")
+    parser.add_argument(
+        "--datastores", action="store_true", help="compare the etcd datastore with the embedded datastore"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("--failovers", type=int, default=0, help="number of leader failovers to measure")
     arguments = parser.parse_args()
-    engines = arguments.engines
-    for tool in ("etcd", "etcdctl") if engines else ("etcd", "etcdctl", "h2load"):
+    datastores = arguments.datastores
+    for tool in ("etcd", "etcdctl") if datastores else ("etcd", "etcdctl", "h2load"):
         if shutil.which(tool) is None:
             parser.error(f"{tool} is missing: apt-get install etcd-server etcd-client nghttp2-client")
     with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
         if arguments.rounds:
-            asyncio.run(compare_rates(Path(name) / "rates", arguments.rounds, arguments.seconds, engines=engines))
+            asyncio.run(compare_rates(Path(name) / "rates", arguments.rounds, arguments.seconds, datastores=datastores))
         if arguments.failovers:
-            asyncio.run(compare_failovers(Path(name) / "failovers", arguments.failovers, engines=engines))
+            asyncio.run(compare_failovers(Path(name) / "failovers", arguments.failovers, datastores=datastores))
 
 
 if __name__ == "__main__":

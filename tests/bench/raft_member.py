@@ -1,9 +1,9 @@
-"""A member of either engine for `raft_etcd.py`, controlled through JSON lines on standard input and output.
+"""A member of either datastore for `raft_etcd.py`, controlled through JSON lines on standard input and output.
 
 Usage: python tests/bench/raft_member.py DIRECTORY RAFT_ID PORT HEARTBEAT_MS ELECTION_MS
 
-DIRECTORY contains `raft-RAFT_ID` (bootstrapped or ready to join, for either engine) and `identity-RAFT_ID`. On becoming
-leader, the member commits one entry and reports the time on the system-wide clock.
+DIRECTORY contains `raft-RAFT_ID` (bootstrapped or ready to join, for either datastore) and `identity-RAFT_ID`. On
+becoming leader, the member commits one entry and reports the time on the system-wide clock.
 """
 
 import asyncio
@@ -21,8 +21,8 @@ import orch_manager  # noqa: F401  # first: how managers set grpc up
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from orch_consensus.engine import (
-    ConsensusEngine,
+from orch_consensus.datastore import (
+    Datastore,
     Member,
     MembershipAction,
     MembershipChange,
@@ -30,9 +30,9 @@ from orch_consensus.engine import (
     SnapshotWriter,
 )
 from orch_consensus.errors import ProposalError
+from orch_etcd.datastore import EtcdDatastore
 from orch_etcd.directory import is_initialised as is_on_etcd
-from orch_etcd.engine import EtcdEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_rpc.identity import IdentitySource, IdentityStore
 from support.raft.tls_member import TlsMember
 
@@ -61,18 +61,18 @@ def send(**message: object) -> None:
     sys.stdout.flush()
 
 
-async def add(engine: ConsensusEngine, raft_id: int, address: str) -> None:
+async def add(datastore: Datastore, raft_id: int, address: str) -> None:
     """Adds a learner and promotes it once it has caught up."""
     other = Member(raft_id, f"node-{raft_id}", address)
-    await engine.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, other), timeout_s=TIMEOUT_S)
+    await datastore.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, other), timeout_s=TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
-        while not all(peer.caught_up for peer in engine.status().peers):  # noqa: ASYNC110  # nothing tells of it
+        while not all(peer.caught_up for peer in datastore.status().peers):  # noqa: ASYNC110  # nothing tells of it
             await asyncio.sleep(0.01)
-    await engine.change_membership(MembershipChange(MembershipAction.PROMOTE, other), timeout_s=TIMEOUT_S)
+    await datastore.change_membership(MembershipChange(MembershipAction.PROMOTE, other), timeout_s=TIMEOUT_S)
     send(added=raft_id)
 
 
-async def load(engine: ConsensusEngine, writers: int, seconds: float) -> None:
+async def load(datastore: Datastore, writers: int, seconds: float) -> None:
     """Runs concurrent writers, each with one proposal in flight."""
     data = os.urandom(VALUE_BYTES)
     until_s = time.perf_counter() + seconds
@@ -80,7 +80,7 @@ async def load(engine: ConsensusEngine, writers: int, seconds: float) -> None:
 
     async def write() -> None:
         while (start_s := time.perf_counter()) < until_s:
-            await engine.propose(data, timeout_s=TIMEOUT_S)
+            await datastore.propose(data, timeout_s=TIMEOUT_S)
             durations_ms.append((time.perf_counter() - start_s) * 1000)
 
     started_s = time.perf_counter()
@@ -90,41 +90,41 @@ async def load(engine: ConsensusEngine, writers: int, seconds: float) -> None:
     send(per_s=len(durations_ms) / elapsed_s, p50_ms=percentiles[49], p99_ms=percentiles[98])
 
 
-async def report_leadership(engine: ConsensusEngine) -> None:
+async def report_leadership(datastore: Datastore) -> None:
     """Commits and reports one entry whenever this member becomes leader."""
-    async for change in engine.leadership():
+    async for change in datastore.leadership():
         if change.is_leader:
             try:
-                await engine.propose(b"x", timeout_s=TIMEOUT_S)
+                await datastore.propose(b"x", timeout_s=TIMEOUT_S)
             except ProposalError as error:
                 send(lost=str(error))
             else:
-                send(leads=engine.status().member_id, at_s=time.monotonic(), term=change.term)
+                send(leads=datastore.status().member_id, at_s=time.monotonic(), term=change.term)
 
 
 async def main(directory: Path, raft_id: int, port: int, heartbeat_ms: int, election_ms: int) -> None:
     """Runs until standard input is closed."""
     state = directory / f"raft-{raft_id}"
-    member: EtcdEngine | TlsMember
-    engine: ConsensusEngine
+    member: EtcdDatastore | TlsMember
+    datastore: Datastore
     if is_on_etcd(state):
-        member = engine = EtcdEngine(state, NoState())
+        member = datastore = EtcdDatastore(state, NoState())
     else:
-        options = EngineOptions(heartbeat_ms=heartbeat_ms, election_ms=election_ms)
+        options = RaftOptions(heartbeat_ms=heartbeat_ms, election_ms=election_ms)
         source = IdentitySource(IdentityStore(directory / f"identity-{raft_id}"))
         member = TlsMember(state, source, port, NoState(), options)
-        engine = member.engine
+        datastore = member.datastore
     await member.start()
     send(started=raft_id)
-    leadership = asyncio.create_task(report_leadership(engine))
+    leadership = asyncio.create_task(report_leadership(datastore))
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     while line := await reader.readline():
         command = json.loads(line)
         if "add" in command:
-            await add(engine, command["add"], command["address"])
+            await add(datastore, command["add"], command["address"])
         else:
-            await load(engine, command["load"], command["seconds"])
+            await load(datastore, command["load"], command["seconds"])
     leadership.cancel()
     await member.stop()
 

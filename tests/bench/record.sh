@@ -11,7 +11,7 @@ unset PYTHONDONTWRITEBYTECODE
 declare -A benchmarks=(
   [deploy]='deploy_replicas.py --rounds 10 --replicas 100 --peer'
   [nomad]='versus_nomad.py'
-  [deploy-engines]='deploy_replicas.py --engines --rounds 4 --replicas 100'
+  [deploy-datastores]='deploy_replicas.py --datastores --rounds 4 --replicas 100'
   [heal]='heal.py --rounds 9 --default-rounds 2 --peer'
   [failover]='failover.py --rounds 5 --peer'
   [failover-frozen]='failover.py --rounds 3 --pause --peer'
@@ -31,7 +31,7 @@ declare -A benchmarks=(
   [volumes]='volume_transfer.py'
   [docker-api]='docker_api.py'
   [commits]='raft_etcd.py --rounds 5'
-  [commits-engines]='raft_etcd.py --engines --rounds 5'
+  [commits-datastores]='raft_etcd.py --datastores --rounds 5'
   [commits-alone]='raft_commit.py'
   [control-writes]='control_writes.py'
   [scheduler]='scheduler.py'

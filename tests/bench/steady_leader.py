@@ -2,7 +2,7 @@
 
     python tests/bench/steady_leader.py [--seconds 600] [--clients 64] [--datastore embedded|etcd]
 
-Runs three managers with default settings on each engine, one engine after the other. Each manager has `--clients`
+Runs three managers with default settings on each datastore, one datastore after the other. Each manager has `--clients`
 clients, which create and remove 480-byte configs without a pause. Every election raises the term, so the term counts
 even changes that are undone at once.
 """
@@ -69,7 +69,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=600)
     parser.add_argument("--clients", type=int, default=64, help="for each manager")
-    parser.add_argument("--datastore", choices=DATASTORES, help="measure only this engine")
+    parser.add_argument("--datastore", choices=DATASTORES, help="measure only this datastore")
     options = parser.parse_args()
     for name in [options.datastore] if options.datastore else DATASTORES:
         with three_managers(name) as playground:

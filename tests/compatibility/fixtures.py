@@ -20,8 +20,8 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessages
 
 import orch
-from orch_consensus.engine import Observer
-from orch_manager import engines
+from orch_consensus.datastore import Observer
+from orch_manager import datastores
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.store import Store
@@ -97,8 +97,8 @@ def backup_of(release: Release) -> Backup:
 
 @asynccontextmanager
 async def running_store(release: Release, directory: Path) -> AsyncIterator[Store]:
-    make_engine = engines.engine_factory(directory, None, parse_key(release.expected["unlock_key"]))
-    store = Store(lambda machine: make_engine(machine, Observer()), check_schema=check_schema)
+    make_datastore = datastores.datastore_factory(directory, None, parse_key(release.expected["unlock_key"]))
+    store = Store(lambda machine: make_datastore(machine, Observer()), check_schema=check_schema)
     try:
         await store.start()
         yield store

@@ -16,13 +16,13 @@ import pytest
 import orch
 from compatibility.fixtures import DIRECTORY, Release, backup_of, running_store
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
-from orch_consensus.engine import Member, Observer
+from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import StateUnsupported
 from orch_etcd import directory as etcd_directory
 from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
 from orch_etcd.keyspace import end_of, put
-from orch_manager import engines
+from orch_manager import datastores
 from orch_manager.restore import restore
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS, copy_of
@@ -189,7 +189,7 @@ def test_a_log_of_0_1_0_without_a_snapshot_is_refused(tmp_path: Path) -> None:
     bootstrap_cluster(tmp_path, Member(1, "node"), unlock_key=key)
 
     async def scenario() -> None:
-        store = Store(lambda machine: engines.engine_factory(tmp_path, None, key)(machine, Observer()))
+        store = Store(lambda machine: datastores.datastore_factory(tmp_path, None, key)(machine, Observer()))
         await store.start()
         await store.update(lambda transaction: transaction.create(Cluster(id="old", schema_version=1)), reason="init")
         await store.stop()

@@ -29,7 +29,7 @@ from orch_etcd import directory as etcd_directory
 from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
 from orch_etcd.keyspace import put
-from orch_manager import engines, restore
+from orch_manager import datastores, restore
 from orch_manager.clock import SystemClock
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.autolock import parse_key
@@ -60,8 +60,8 @@ class RecordedClock(SystemClock):
         return self._unix_ms
 
 
-def engine_of(release: Release, directory: Path) -> engines.EngineFactory:
-    return engines.engine_factory(directory, None, parse_key(release.expected["unlock_key"]))
+def datastore_of(release: Release, directory: Path) -> datastores.DatastoreFactory:
+    return datastores.datastore_factory(directory, None, parse_key(release.expected["unlock_key"]))
 
 
 async def stored_objects(release: Release, directory: Path) -> dict[str, dict[str, Any]]:
@@ -70,7 +70,7 @@ async def stored_objects(release: Release, directory: Path) -> dict[str, dict[st
         await store.update(lambda transaction: transaction.create(Secret(id="added")), reason="test")
     async with running_store(release, directory) as store:
         assert {secret.spec.data.decode() for secret in store.all(Secret)} == {"", *VARIABLES.values()}
-        assert len(store.engine.members) == 1
+        assert len(store.datastore.members) == 1
         objects = by_kind(item for kind in KINDS for item in store.all(kind))
     del objects["Secret"]["added"]
     return objects
@@ -144,7 +144,10 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
         options = ManagerOptions(
             run_dir, directory / "audit", identity.name, VERSION, unlock_key=key, state_dir=directory
         )
-        manager, stop = Manager(options, engine_of(release, directory), clock=RecordedClock(release)), asyncio.Event()
+        manager, stop = (
+            Manager(options, datastore_of(release, directory), clock=RecordedClock(release)),
+            asyncio.Event(),
+        )
         running = asyncio.create_task(manager.run(stop))
         try:
             while not running.done() and not is_listening(run_dir / "manager.sock"):

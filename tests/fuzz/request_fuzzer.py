@@ -34,7 +34,7 @@ from support.fuzz import request_seeds
 from support.fuzz.request_world import ROLES, World
 from support.fuzz.stall_meter import MeteredLoop, not_counted
 from support.request_fields import FieldPath, field_paths, holder_of, request_types
-from support.simulation.memory_engine import SharedLog
+from support.simulation.memory_datastore import SharedLog
 
 #: A stall must repeat. On a busy machine, even CPU time varies.
 _STALL_ATTEMPTS = 3

@@ -39,10 +39,12 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
             if info.HasField("datastore"):
                 _add_etcd(report, info)
                 network = network and bool(info.leader_node_id)  # only the leader can call the nodes
-            elif not network and info.engine == "etcd":
+            elif not network and info.datastore_type == "etcd":
                 raise CliError("cannot examine etcd", "only administrators may", "ask one to run this command")
             elif not network:
-                raise CliError("cannot examine etcd", "this cluster uses the embedded engine", "see orch cluster info")
+                raise CliError(
+                    "cannot examine etcd", "this cluster uses the embedded datastore", "see orch cluster info"
+                )
         if network:
             await _add_network(report, cluster)
         if routes:

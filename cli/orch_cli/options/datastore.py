@@ -39,14 +39,14 @@ def add_client_certificate(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--datastore-keyfile", default="", metavar="FILE", help="key of the client certificate")
 
 
-def datastore(arguments: argparse.Namespace) -> orch.Datastore | None:
-    """Returns the chosen etcd, or None for the embedded engine.
+def datastore(arguments: argparse.Namespace) -> orch.ExternalDatastore | None:
+    """Returns the chosen etcd, or None for the embedded datastore.
 
     Raises:
         UsageError: an option for etcd was given without endpoints.
     """
     if arguments.datastore != EMBEDDED:
-        return orch.Datastore(
+        return orch.ExternalDatastore(
             arguments.datastore,
             ca_file=arguments.datastore_cafile,
             cert_file=arguments.datastore_certfile,

@@ -6,9 +6,9 @@ import asyncio
 from contextlib import closing
 from typing import Final
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.errors import ConsensusError
-from orch_manager import engines
+from orch_manager import datastores
 from orch_manager.members.peers import Peers
 from orch_manager.state.autolock import change_key, current_key, format_key
 from orch_manager.store.store import Store
@@ -31,17 +31,17 @@ class Autolock:
         store: the cluster's state.
         node_id: this manager's node.
         sealed_with: the key that unlocked the state, or None if it was not locked.
-        engine_lock: held while the engine is replaced.
+        datastore_lock: held while the datastore is replaced.
         peers: a client for the other managers, or None for a standalone manager.
     """
 
     def __init__(
-        self, store: Store, node_id: str, sealed_with: bytes | None, engine_lock: asyncio.Lock, peers: Peers | None
+        self, store: Store, node_id: str, sealed_with: bytes | None, datastore_lock: asyncio.Lock, peers: Peers | None
     ) -> None:
         self._store = store
         self._node_id = node_id
         self._sealed_with = sealed_with
-        self._engine_lock = engine_lock
+        self._datastore_lock = datastore_lock
         self._peers = peers
         self._resealed = asyncio.Event()
 
@@ -56,7 +56,7 @@ class Autolock:
         """
         key = await change_key(self._store, action)
         response = UnlockKeyResponse(unlock_key=format_key(key))
-        members = self._store.engine.members
+        members = self._store.datastore.members
         confirmations = await asyncio.gather(*(self._confirms(member) for member in members))
         for member, has_confirmed in zip(members, confirmations, strict=True):
             if not has_confirmed:
@@ -90,13 +90,13 @@ class Autolock:
         return bool(self._store.all(Cluster)) and self._desired() != self._sealed_with
 
     async def _reseal(self, key: bytes | None) -> None:
-        async with self._engine_lock:
-            await self._store.engine.set_unlock_key(key)
+        async with self._datastore_lock:
+            await self._store.datastore.set_unlock_key(key)
             previous, self._sealed_with = self._sealed_with, key
             self._resealed.set()
             _log.info("data_keys.sealed" if key else "data_keys.unsealed", node=self._node_id)
             # The old unlock key and a copy of the disk would reveal the old data key.
-            if key and previous and await engines.rotate_data_key(self._store.engine):
+            if key and previous and await datastores.rotate_data_key(self._store.datastore):
                 _log.info("data_keys.rotated", node=self._node_id)
 
     async def _confirms(self, member: Member) -> bool:

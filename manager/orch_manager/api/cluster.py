@@ -12,7 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from orch_consensus.engine import Suffrage
+from orch_consensus.datastore import Suffrage
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api import datastore_health
 from orch_manager.api.backups import troubled_records
@@ -98,13 +98,13 @@ class ClusterApi:
     async def info(self, *, stale: bool, all_managers: bool = False) -> control.ClusterInfoResponse:
         """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
         response = await self._cluster_view(stale=stale)
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         caller = current_call().caller
         response.team = caller.team
-        response.engine = "embedded" if status.datastore is None else "etcd"
-        if status.datastore is None:
+        response.datastore_type = "embedded" if status.external is None else "etcd"
+        if status.external is None:
             return response
-        datastore = datastore_health.describe(status.datastore, status.problem, self._clock.unix_ms())
+        datastore = datastore_health.describe(status.external, status.problem, self._clock.unix_ms())
         warnings = [each.what for each in datastore.findings if not each.note]
         if sees_datastore(caller):
             response.datastore.CopyFrom(datastore)
@@ -120,12 +120,12 @@ class ClusterApi:
 
     async def leader_view(self) -> control.ClusterInfoResponse:
         """Returns the cluster's information as this manager, the leader, sees it."""
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         now_ms = self._clock.unix_ms()
         info = self._managers_view()
         info.expiring_users.extend(expiring_users(cluster_of(self._store), now_ms))
-        if status.datastore is not None:
-            info.datastore.CopyFrom(datastore_health.describe(status.datastore, status.problem, now_ms))
+        if status.external is not None:
+            info.datastore.CopyFrom(datastore_health.describe(status.external, status.problem, now_ms))
         return await self._store.read_in_thread("", lambda: self._with_objects(info))
 
     async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
@@ -178,19 +178,19 @@ class ClusterApi:
             is_self = view.member.node_id == self._node_id
             return replace(view, reachable=is_self or await peers.is_reachable(view.member.address))
 
-        return await self._own_view(await asyncio.gather(*map(probe, members_of(self._store.engine))))
+        return await self._own_view(await asyncio.gather(*map(probe, members_of(self._store.datastore))))
 
     def _managers_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
         """Returns the part of the local view that does not grow with the cluster."""
-        status = self._store.engine.status()
-        members = probed or members_of(self._store.engine)
+        status = self._store.datastore.status()
+        members = probed or members_of(self._store.datastore)
         response = control.ClusterInfoResponse(
             version=self._version,
             raft_term=status.term,
             raft_index=status.applied_index,
-            tolerates=self._store.engine.quorum.failure_tolerance(member.quorum_status for member in members),
+            tolerates=self._store.datastore.quorum.failure_tolerance(member.quorum_status for member in members),
             node_id=self._node_id,
-            managers_needed=self._store.engine.quorum.needed(sum(member.votes for member in members)),
+            managers_needed=self._store.datastore.quorum.needed(sum(member.votes for member in members)),
         )
         for cluster in self._store.all(Cluster)[:1]:
             response.cluster.CopyFrom(redacted(cluster).cluster)
@@ -204,7 +204,7 @@ class ClusterApi:
                 leader=item.is_leader,
                 learner=member.suffrage is Suffrage.LEARNER,
                 reachable=item.reachable,
-                match_index=item.match if status.datastore is None else 0,
+                match_index=item.match if status.external is None else 0,
                 hostname=node.description.hostname if node is not None else "",
             )
             if item.is_leader and not self._leader.is_postponed:
@@ -295,7 +295,7 @@ class ClusterApi:
         warnings = []
         if not response.leader_node_id:
             reason = response.no_leader_reason
-            problem = self._store.engine.status().problem
+            problem = self._store.datastore.status().problem
             if problem and not response.raft_index:
                 warnings.append(f"this manager cannot work: {reason}. Tasks keep running, and other managers may work")
             else:
@@ -312,7 +312,7 @@ class ClusterApi:
                 warnings.append(
                     f"{', '.join(lost)} cannot be reached; the cluster cannot tolerate another manager failure"
                 )
-        if len(voters) > 1 and (warning := self._store.engine.quorum.size_warning(len(voters))):
+        if len(voters) > 1 and (warning := self._store.datastore.quorum.size_warning(len(voters))):
             warnings.append(warning)
         return warnings
 
@@ -327,7 +327,7 @@ class ClusterApi:
         clusters = self._store.all(Cluster)
         if not clusters:
             raise Unavailable("cannot create a backup", "this manager has not received the state yet", "try again soon")
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         writer = self._store.snapshot()
         yield control.BackupPart(
             header=control.BackupHeader(

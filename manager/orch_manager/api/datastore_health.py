@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from orch_consensus.engine import DatastoreStatus
-from orch_consensus.errors import DatastoreError, DatastoreFull
+from orch_consensus.datastore import ExternalDatastoreStatus
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError
 from orch_proto import defaults
 from orch_proto.control_pb2 import DatastoreFinding, DatastoreInfo
 from orch_support.text import counted
@@ -21,7 +21,7 @@ _FREE_SPACE: Final = (
 )
 
 
-def describe(status: DatastoreStatus, problem: DatastoreError | None, now_ms: int) -> DatastoreInfo:
+def describe(status: ExternalDatastoreStatus, problem: ExternalDatastoreError | None, now_ms: int) -> DatastoreInfo:
     """Returns what one manager knows about etcd, and what is wrong with it."""
     info = DatastoreInfo(
         prefix=status.prefix,
@@ -70,7 +70,7 @@ def _space(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
         yield DatastoreFinding(subject="space", what=what, advice=advice, note=True)
 
 
-def _members(info: DatastoreInfo, status: DatastoreStatus) -> Iterator[DatastoreFinding]:
+def _members(info: DatastoreInfo, status: ExternalDatastoreStatus) -> Iterator[DatastoreFinding]:
     failed = [each for each in status.endpoints if each.problem]
     for lost in failed:
         yield DatastoreFinding(subject="member", what=f"etcd at {lost.url} {lost.problem}", advice=lost.advice)

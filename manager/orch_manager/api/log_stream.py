@@ -56,7 +56,7 @@ class LogStream:
         self._broker = broker
         self._targets = targets
         self._options = options
-        self._term = store.engine.status().term
+        self._term = store.datastore.status().term
         #: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
         self._queue = asyncio.Queue[tuple[str, list[LogLine]] | str | None](maxsize=_QUEUE_BATCHES)
         # A node with many logs may take seconds to find its first match.
@@ -81,7 +81,7 @@ class LogStream:
                 await signal.wait()
 
         async def report_elections() -> None:
-            async for _ in self._store.engine.leadership():
+            async for _ in self._store.datastore.leadership():
                 await self._queue.put(None)
 
         signal = self._store.signal(Task, Service, Stack)
@@ -121,7 +121,7 @@ class LogStream:
         return by_node
 
     def _follow_new_tasks(self) -> None:
-        if self._store.engine.status().term != self._term:
+        if self._store.datastore.status().term != self._term:
             # The nodes have moved to the new leader, so no more lines would arrive here.
             raise Unavailable("cannot follow the logs", "the leader has changed", "repeat the command")
         in_full = copy.deepcopy(self._options)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_consensus.engine import MembershipAction
+from orch_consensus.datastore import MembershipAction
 from orch_consensus.errors import MembershipError
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.ca.roots import rotate_tokens

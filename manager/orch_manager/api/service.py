@@ -80,7 +80,7 @@ class ControlService(ControlServicer):
         cluster: handles cluster-level requests.
         audit: reads the audit log.
         events: reads the events.
-        migration: moves the state to another engine.
+        migration: moves the state to another datastore.
         destinations: handles the destinations of notifications.
         traffic: the requests that nodes have reported.
         issuer: obtains the certificates of routes.
@@ -198,7 +198,7 @@ class ControlService(ControlServicer):
         """Lists the objects of one kind."""
         await self._barrier(stale=request.stale or is_stale(context))
         response = await in_thread(self._store, lambda: self._lister.answer(request))
-        response.datastore_full = isinstance(self._store.engine.status().problem, DatastoreFull)
+        response.datastore_full = isinstance(self._store.datastore.status().problem, DatastoreFull)
         return response
 
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
@@ -336,7 +336,7 @@ class ControlService(ControlServicer):
         return await self._autolock.change(request.action)
 
     async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
-        """Moves the state to another engine."""
+        """Moves the state to another datastore."""
         del context
         return await self._migration.migrate(request)
 

@@ -46,7 +46,7 @@ class AuditReader:
                 found.extend((node_id, record) for record in reply.records)
 
         if self._peers is not None and not request.local_only:
-            others = [view.member for view in members_of(self._store.engine) if view.member.node_id != self._node_id]
+            others = [view.member for view in members_of(self._store.datastore) if view.member.node_id != self._node_id]
             await asyncio.gather(*(ask(self._peers, other.node_id, other.address) for other in others))
         for node_id, record in sorted(found, key=lambda pair: pair[1].sequence)[: defaults.AUDIT_PAGE_RECORDS]:
             response.records.append(record)

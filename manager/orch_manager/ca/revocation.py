@@ -81,7 +81,7 @@ class CertificateCheck:
                 await self._store.read_barrier()
         except (TimeoutError, ConsensusError) as error:
             reason, advice = "cannot reach a leader", "try another manager"
-            if (problem := self._store.engine.status().problem) is not None:
+            if (problem := self._store.datastore.status().problem) is not None:
                 reason, advice = explain(problem, caller)
             reason = f"this manager does not know its certificate, and {reason}"
             raise Unavailable(f"cannot accept calls from {caller}", reason, advice) from error

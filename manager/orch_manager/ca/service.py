@@ -359,7 +359,7 @@ class CAService(WebUiSessionService, CAServicer):
             "if you no longer trust them, rotate the root CA: orch cluster ca --rotate"
         )
         warnings = [warning] if user.role == UserRole.ADMIN else []
-        lost = (view.member.node_id for view in members_of(self._store.engine) if not view.reachable)
+        lost = (view.member.node_id for view in members_of(self._store.datastore) if not view.reachable)
         if names := ", ".join(node_name(self._store, node_id) for node_id in lost):
             warnings.append(f"managers that cannot be reached accept {request.user} until they reconnect: {names}")
         return ca.RemoveUserResponse(warnings=warnings)

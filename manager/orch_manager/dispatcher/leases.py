@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
-from orch_consensus.engine import Member, Role, Suffrage
+from orch_consensus.datastore import Member, Role, Suffrage
 from orch_consensus.errors import ConsensusError
 from orch_consensus.quorum import MemberStatus
 from orch_manager.clock import Clock
@@ -77,7 +77,7 @@ class Leases:
         self._term, self._elected_s = None, math.inf
 
     def _still_leads(self, term: int | None) -> bool:
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         return status.role is Role.LEADER and status.term == term == self._term
 
     # ---- renewals ------------------------------------------------------------------------------------
@@ -127,15 +127,15 @@ class Leases:
 
         A leader whose daemon exits lifts the fences and hands over, a moment before the quorum goes with it.
         """
-        own_id = self._store.engine.status().member_id
+        own_id = self._store.datastore.status().member_id
         voters = self._voters()
         sessions = (self._sessions.get(voter.node_id) for voter in voters if voter.raft_id != own_id)
         staying = [session for session in sessions if session is not None and not session.expects_restart]
-        return 1 + len(staying) >= self._store.engine.quorum.needed(len(voters))
+        return 1 + len(staying) >= self._store.datastore.quorum.needed(len(voters))
 
     def _voters(self) -> dict[Member, bool]:
         """Returns whether each voter is reachable."""
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         reachable = {status.member_id, *(peer.raft_id for peer in status.peers if peer.reachable)}
         return {each: each.raft_id in reachable for each in status.members if each.suffrage is Suffrage.VOTER}
 
@@ -173,7 +173,7 @@ class Leases:
         return answer
 
     async def _confirm_leadership(self) -> bool:
-        """Asks the quorum. Both engines let concurrent calls share one round, which begins after all of them."""
+        """Asks the quorum. Both datastores let concurrent calls share one round, which begins after all of them."""
         term = self._term
         try:
             await self._store.read_barrier()
@@ -278,7 +278,7 @@ class Leases:
         voters = self._voters()
         members = [MemberStatus(each.raft_id, votes=True, reachable=answers) for each, answers in voters.items()]
         is_counted = any(each.node_id == node_id and answers for each, answers in voters.items())
-        if is_counted and not self._store.engine.quorum.failure_tolerance(members):
+        if is_counted and not self._store.datastore.quorum.failure_tolerance(members):
             self._paused_until_s = self._clock.monotonic_s() + defaults.LEASE_MS / 1000
             await self._lift_all(but=node_id)
 

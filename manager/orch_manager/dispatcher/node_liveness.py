@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from orch_consensus.errors import TRANSIENT_ERRORS, DatastoreError, ProposalOutcomeUnknown
+from orch_consensus.errors import TRANSIENT_ERRORS, ExternalDatastoreError, ProposalOutcomeUnknown
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.arrivals import Arrivals
 from orch_manager.dispatcher.assignments import NodeAssignments
@@ -248,7 +248,7 @@ class SessionRegistry:
                 self._raise_on_conflict(node_id, reason)
                 if not running:
                     break
-        except DatastoreError:
+        except ExternalDatastoreError:
             # A node that is stored as ready can be served without this write.
             if node.status.state != NodeState.NODE_STATE_READY:
                 raise
@@ -308,7 +308,7 @@ class SessionRegistry:
         write = partial(write_ready, node_id=session.node_id, description=description, address=address)
         try:
             reason = await self.store.update(write, reason="node described")
-        except DatastoreError:
+        except ExternalDatastoreError:
             session.unwritten = description, address
         else:
             session.unwritten = None

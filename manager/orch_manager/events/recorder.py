@@ -217,8 +217,8 @@ class EventRecorder:
                     await self._has_new_gap.wait()
             pause_s = _FIRST_COPY_PAUSE_S if self._has_new_gap.is_set() else min(2 * pause_s, _LONGEST_COPY_PAUSE_S)
             self._has_new_gap.clear()
-            own_id = self._store.engine.status().member_id
-            others = [view for view in members_of(self._store.engine) if view.member.raft_id != own_id]
+            own_id = self._store.datastore.status().member_id
+            others = [view for view in members_of(self._store.datastore) if view.member.raft_id != own_id]
             for other in sorted(others, key=lambda view: not view.reachable):
                 with suppress(OrchError):
                     for gap in reversed(self._missing):

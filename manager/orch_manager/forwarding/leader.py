@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import Final
 
-from orch_consensus.engine import ConsensusEngine, Role, Suffrage
+from orch_consensus.datastore import Datastore, Role, Suffrage
 from orch_manager.clock import Clock
 from orch_manager.errors import explain
 from orch_rpc.callers import Caller
@@ -30,13 +30,13 @@ class LeaderTracker:
     """This manager's view of the current leader.
 
     Args:
-        engine: the consensus engine.
+        datastore: this manager's datastore, which knows the leader.
         clock: the time source.
     """
 
-    def __init__(self, engine: ConsensusEngine, *, clock: Clock) -> None:
-        self._engine = engine
-        self._status = engine.status
+    def __init__(self, datastore: Datastore, *, clock: Clock) -> None:
+        self._datastore = datastore
+        self._status = datastore.status
         self._clock = clock
         self._is_local = False
         self._postponement: tuple[str, str] | None = None
@@ -86,7 +86,7 @@ class LeaderTracker:
 
     def addresses(self) -> list[str]:
         """Returns the addresses of all managers."""
-        return [member.address for member in self._engine.members if member.address]
+        return [member.address for member in self._datastore.members if member.address]
 
     async def wait(self, until_s: float) -> LeaderLocation | None:
         """Waits for the leader's location. Returns None if it is still unknown at event loop time `until_s`."""
@@ -137,7 +137,7 @@ class LeaderTracker:
             return explain(status.problem, caller)
         if self._postponement is not None:
             return self._postponement
-        return self._engine.quorum.no_leader(sum(member.suffrage is Suffrage.VOTER for member in status.members))
+        return self._datastore.quorum.no_leader(sum(member.suffrage is Suffrage.VOTER for member in status.members))
 
     def no_leader_error(self, what: str, caller: Caller, last_failure: str = "") -> Unavailable:
         """Returns the error for a call that could not reach a leader.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from orch_consensus.engine import EngineStatus, Role
+from orch_consensus.datastore import DatastoreStatus, Role
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.store.write_tracking import observed_writes
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
@@ -24,11 +24,11 @@ class LeaderCheck:
     """A wrapper for handlers that confirms leadership before they respond.
 
     Args:
-        status: returns the status of the consensus engine.
+        status: returns the status of the datastore.
         read_barrier: waits until a quorum has confirmed that the local state is current.
     """
 
-    def __init__(self, status: Callable[[], EngineStatus], read_barrier: Callable[[], Awaitable[int]]) -> None:
+    def __init__(self, status: Callable[[], DatastoreStatus], read_barrier: Callable[[], Awaitable[int]]) -> None:
         self._status = status
         self._read_barrier = read_barrier
 

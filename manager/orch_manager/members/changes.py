@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Final
 
-from orch_consensus.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
+from orch_consensus.datastore import Datastore, Member, MembershipAction, MembershipChange
 from orch_consensus.errors import MembershipError
 from orch_manager.members.view import is_leader, members_of
 from orch_proto import defaults
@@ -21,10 +21,10 @@ _TRANSFER_TIMEOUT_S: Final = 2.0
 
 
 class MembershipChanger:
-    """Serialises the membership changes of a consensus engine."""
+    """Serialises the membership changes of a datastore."""
 
-    def __init__(self, engine: ConsensusEngine) -> None:
-        self._engine = engine
+    def __init__(self, datastore: Datastore) -> None:
+        self._datastore = datastore
         #: Must be held from reading the membership until the change is applied.
         self.lock = asyncio.Lock()
         #: Called after each attempt to change the membership.
@@ -40,7 +40,7 @@ class MembershipChanger:
         until_s = asyncio.get_running_loop().time() + _RETRY_TIMEOUT_S
         while True:
             try:
-                await self._engine.change_membership(MembershipChange(action, member), timeout_s=_TIMEOUT_S)
+                await self._datastore.change_membership(MembershipChange(action, member), timeout_s=_TIMEOUT_S)
             except MembershipError as error:
                 if not error.is_transient or asyncio.get_running_loop().time() >= until_s:
                     raise
@@ -60,10 +60,10 @@ class MembershipChanger:
         Raises:
             MembershipError: the transfer timed out.
         """
-        status = self._engine.status()
+        status = self._datastore.status()
         candidates = [
             member
-            for member in members_of(self._engine)
+            for member in members_of(self._datastore)
             if member.votes
             and member.reachable
             and member.member.raft_id != status.member_id
@@ -72,6 +72,6 @@ class MembershipChanger:
         if not is_leader(status) or not candidates:
             return False
         best = max(candidates, key=lambda candidate: candidate.match)
-        await self._engine.transfer_leadership(best.member.raft_id, timeout_s=_TRANSFER_TIMEOUT_S)
+        await self._datastore.transfer_leadership(best.member.raft_id, timeout_s=_TRANSFER_TIMEOUT_S)
         _log.info("leader.transferred", node=best.member.node_id)
         return True

@@ -1,4 +1,4 @@
-"""Serves `orch.v1.Raft`: the membership calls of both engines, and the replication of the embedded one."""
+"""Serves `orch.v1.Raft`: the membership calls of both datastores, and the replication of the embedded one."""
 
 # ruff: noqa: N802 -- gRPC names the methods
 
@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
-from orch_consensus.engine import Member, MembershipAction, Suffrage
+from orch_consensus.datastore import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
-from orch_manager.engines import datastore_access, peer_node_id
+from orch_manager.datastores import datastore_access, peer_node_id
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.changes import MembershipChanger
@@ -46,12 +46,12 @@ class MembershipHandler(RaftServicer):
     """The handler for membership requests from other managers.
 
     Args:
-        store: the cluster state and its consensus engine.
+        store: the cluster state and its datastore.
         leader: tracks the current leader.
         changes: applies membership changes.
         roles: compares desired roles with Raft membership.
         channels: used to check that a joining manager is reachable.
-        replication: returns the receiver of the embedded engine's messages, or None on etcd.
+        replication: returns the receiver of the embedded datastore's messages, or None on etcd.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class MembershipHandler(RaftServicer):
             await self._store.read_barrier()
         if not should_be_manager(self._store.get(Node, node_id)):
             raise PermissionDenied(what, "its desired role is not manager", f"orch node promote {node_id}")
-        if (access := datastore_access(self._store.engine)) is None:
+        if (access := datastore_access(self._store.datastore)) is None:
             return raft.GetDatastoreResponse()
         return raft.GetDatastoreResponse(access=access, unlock_key=current_key(self._store.all(Cluster)))
 
@@ -130,10 +130,12 @@ class MembershipHandler(RaftServicer):
                     await self._admit(member, address, what)
                 except MembershipError as error:
                     raise FailedPrecondition(what, str(error), "the node retries automatically") from error
-        return raft.RaftJoinResponse(advice=self._store.engine.quorum.size_warning(len(self._store.engine.members)))
+        return raft.RaftJoinResponse(
+            advice=self._store.datastore.quorum.size_warning(len(self._store.datastore.members))
+        )
 
     async def _admit(self, member: Member, address: Address, what: str) -> None:
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         known = next((item for item in status.members if item.raft_id == member.raft_id), None)
         if known is not None and known.node_id != member.node_id:
             raise PermissionDenied(
@@ -183,7 +185,7 @@ class MembershipHandler(RaftServicer):
             NotFound: this manager has another member ID.
         """
         del context
-        if request.raft_id != self._store.engine.status().member_id:
+        if request.raft_id != self._store.datastore.status().member_id:
             raise NotFound("cannot confirm the member ID", "another manager has that address")
         return raft.RaftProbeResponse()
 

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from orch_consensus.engine import ConsensusEngine
+from orch_consensus.datastore import Datastore
 from orch_manager.members.view import own_member
 from orch_proto import defaults
 from orch_proto.raft_pb2 import GetDatastoreRequest, GetDatastoreResponse, RaftJoinRequest
@@ -57,7 +57,7 @@ class JoinClient:
     """The client side of joining the Raft group.
 
     Args:
-        engine: the running consensus engine.
+        datastore: the running datastore.
         channels: connections to other managers.
         node_id: this node.
         address: this manager's advertised address.
@@ -66,30 +66,30 @@ class JoinClient:
 
     def __init__(
         self,
-        engine: ConsensusEngine,
+        datastore: Datastore,
         channels: ManagerChannels,
         *,
         node_id: str,
         address: Address,
         first: Sequence[Address],
     ) -> None:
-        self._engine = engine
+        self._datastore = datastore
         self._channels = channels
         self._node_id = node_id
         self._address = address
         self._first = first
 
     def _is_done(self) -> bool:
-        member = own_member(self._engine.status())
+        member = own_member(self._datastore.status())
         return member is not None and member.address == str(self._address)
 
     def _awaits_datastore(self) -> bool:
         """Returns whether the members are still unknown. On etcd, they are until the state has been read."""
-        status = self._engine.status()
-        return status.datastore is not None and not status.applied_index
+        status = self._datastore.status()
+        return status.external is not None and not status.applied_index
 
     def _managers(self) -> list[Address]:
-        status = self._engine.status()
+        status = self._datastore.status()
         own = own_member(status)
         known = [parse_address(member.address) for member in status.members if member.address and member != own]
         others = [item for item in dict.fromkeys((*self._first, *known)) if item != self._address]
@@ -121,7 +121,10 @@ class JoinClient:
 
     async def _request_join(self, address: Address) -> None:
         request = RaftJoinRequest(
-            node_id=self._node_id, address=str(self._address), raft_id=self._engine.status().member_id, version=VERSION
+            node_id=self._node_id,
+            address=str(self._address),
+            raft_id=self._datastore.status().member_id,
+            version=VERSION,
         )
         with rpc_errors(f"join the managers through {address}"):
             response = await RaftStub(self._channels.get(address)).Join(request, timeout=_CALL_TIMEOUT_S)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_consensus.engine import ConsensusEngine
-from orch_manager.engines import datastore_access
+from orch_consensus.datastore import Datastore
+from orch_manager.datastores import datastore_access
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.state.queries import should_be_manager
 from orch_manager.store.tables import StoreReader
@@ -13,12 +13,12 @@ from orch_proto.objects_pb2 import Node
 class Roles:
     """The quorum checks for promoting and demoting nodes."""
 
-    def __init__(self, engine: ConsensusEngine) -> None:
-        self._engine = engine
+    def __init__(self, datastore: Datastore) -> None:
+        self._datastore = datastore
 
     def member_of(self, node_id: str) -> MemberView | None:
         """Returns a node's Raft member, or None for a worker."""
-        return next((member for member in members_of(self._engine) if member.member.node_id == node_id), None)
+        return next((member for member in members_of(self._datastore) if member.member.node_id == node_id), None)
 
     def removal_problem(self, reader: StoreReader, node_id: str) -> str:
         """Returns why a manager cannot leave Raft now, or an empty string.
@@ -30,20 +30,20 @@ class Roles:
             return ""
         remaining = [
             view.quorum_status
-            for view in members_of(self._engine)
+            for view in members_of(self._datastore)
             if view.member.node_id == node_id or should_be_manager(reader.get(Node, view.member.node_id))
         ]
-        return self._engine.quorum.removal_problem(remaining, member.member.raft_id)
+        return self._datastore.quorum.removal_problem(remaining, member.member.raft_id)
 
     def advice(self, reader: StoreReader) -> list[str]:
         """Returns warnings about the desired number of managers."""
         managers = sum(should_be_manager(node) for node in reader.find(Node, manages=True))
-        warning = self._engine.quorum.size_warning(managers)
+        warning = self._datastore.quorum.size_warning(managers)
         return [warning] if warning else []
 
     def certificate_advice(self, *, is_promoted: bool) -> list[str]:
         """Returns what to do about the client certificate for etcd of a promoted or demoted node, if it needs one."""
-        access = datastore_access(self._engine)
+        access = datastore_access(self._datastore)
         if access is None or not access.spec.cert_file:
             return []
         if not is_promoted:

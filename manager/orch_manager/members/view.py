@@ -1,10 +1,10 @@
-"""Reads the Raft members and their replication status from the engine."""
+"""Reads the Raft members and their replication status from the datastore."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orch_consensus.engine import ConsensusEngine, EngineStatus, Member, Role, Suffrage
+from orch_consensus.datastore import Datastore, DatastoreStatus, Member, Role, Suffrage
 from orch_consensus.quorum import MemberStatus
 
 
@@ -30,9 +30,9 @@ class MemberView:
         return MemberStatus(self.member.raft_id, votes=self.votes, reachable=self.reachable)
 
 
-def members_of(engine: ConsensusEngine) -> list[MemberView]:
+def members_of(datastore: Datastore) -> list[MemberView]:
     """Returns all members as this manager sees them."""
-    status = engine.status()
+    status = datastore.status()
     peers = {peer.raft_id: peer for peer in status.peers}
     views = []
     for member in status.members:
@@ -47,11 +47,11 @@ def members_of(engine: ConsensusEngine) -> list[MemberView]:
     return views
 
 
-def own_member(status: EngineStatus) -> Member | None:
+def own_member(status: DatastoreStatus) -> Member | None:
     """Returns this manager's member, or None if it has not joined or was removed."""
     return next((member for member in status.members if member.raft_id == status.member_id), None)
 
 
-def is_leader(status: EngineStatus) -> bool:
+def is_leader(status: DatastoreStatus) -> bool:
     """Returns whether this member is the leader, as Raft sees it."""
     return status.role is Role.LEADER

@@ -1,1 +1,1 @@
-"""Moves a running cluster to another consensus engine. docs/decisions/0060-migration.md explains the protocol."""
+"""Moves a running cluster to another datastore. docs/decisions/0060-migration.md explains the protocol."""

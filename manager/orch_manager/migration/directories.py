@@ -1,9 +1,9 @@
 """Replaces the contents of a manager's state directory, in steps that survive a crash.
 
-DIR/next/       the next engine's files. `plan` is written last; without it they are leftovers
-DIR/incoming/   the same once the old engine's files are gone
+DIR/next/       the next datastore's files. `plan` is written last; without it they are leftovers
+DIR/incoming/   the same once the old datastore's files are gone
 DIR/obsolete/   one file for each state in etcd that is still to be erased
-DIR.retired     this node's member IDs on former engines. It is outside, so that it outlives a copy put back
+DIR.retired     this node's member IDs on former datastores. It is outside, so that it outlives a copy put back
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from orch_proto.raft_pb2 import StagedMigration
 from orch_support.state_files import remove_file, remove_temporary_files, sync_directory, write_file
 
 _PLAN: Final = "plan"
-_NOT_THE_ENGINES: Final = ("audit", "events", "next", "obsolete")
+_NOT_DATASTORE_FILES: Final = ("audit", "events", "next", "obsolete")
 _Message = TypeVar("_Message", DatastoreAccess, StagedMigration)
 
 
@@ -35,7 +35,7 @@ class StateDirectory:
         self._retired = path.with_name(f"{path.name}.retired")
 
     def stage(self, staged: StagedMigration, write: Callable[[Path], None]) -> None:
-        """Has `write` create the next engine's directory."""
+        """Has `write` create the next datastore's directory."""
         try:
             write(self._next)
             write_file(self._next / _PLAN, staged.SerializeToString())
@@ -50,12 +50,15 @@ class StateDirectory:
         shutil.rmtree(self._next)
 
     def switch(self, staged: StagedMigration) -> None:
-        """Replaces the files of the stopped engine with the staged ones. After the first step, `recover` resumes it."""
+        """Replaces the files of the stopped datastore with the staged ones.
+
+        After the first step, `recover` resumes it.
+        """
         retired = self.retired_ids() | {staged.old_member_id}
         write_file(self._retired, "".join(f"{member_id}\n" for member_id in sorted(retired)).encode())
         self._mark_obsolete(staged.old_access)
         for old in self.path.iterdir():
-            if old.name in _NOT_THE_ENGINES:
+            if old.name in _NOT_DATASTORE_FILES:
                 continue
             if old.is_dir():
                 shutil.rmtree(old)

@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
-from orch_consensus.engine import TERMS_AHEAD, Member, Suffrage
-from orch_consensus.errors import DatastoreError, ProposalOutcomeUnknown
+from orch_consensus.datastore import TERMS_AHEAD, Member, Suffrage
+from orch_consensus.errors import ExternalDatastoreError, ProposalOutcomeUnknown
 from orch_consensus.membership import Membership
 from orch_etcd import provisioning
+from orch_manager.datastores import datastore_access, new_raft_id
 from orch_manager.dispatcher.leases import Leases
-from orch_manager.engines import datastore_access, new_raft_id
 from orch_manager.errors import translate_errors
 from orch_manager.migration.participant import POLL_S, NoAnswer, Participant
 from orch_manager.state.queries import name_of, should_be_manager
@@ -58,7 +58,7 @@ class Migrator:
                 async with self._store.paused():  # This confirms the leadership, and ends any earlier attempt.
                     members = self._managers()
             found = {each.state_id for each in await self._everyone(members, MigrationStep(check=target))}
-            access = datastore_access(self._store.engine)
+            access = datastore_access(self._store.datastore)
             if access is None and not spec.endpoints:
                 outcome = control.MIGRATE_OUTCOME_UNCHANGED
             elif access is not None and access.state_id in found:
@@ -74,8 +74,8 @@ class Migrator:
             )
 
     def _managers(self) -> Sequence[Member]:
-        """Returns the members. One that is joining would be left behind on the old engine, so there must be none."""
-        members = self._store.engine.status().members
+        """Returns the members. One that is joining would be left behind on the old datastore, so there must be none."""
+        members = self._store.datastore.status().members
         voters = {member.node_id for member in members if member.suffrage is Suffrage.VOTER}
         desired = {node.id for node in self._store.find(Node, manages=True) if should_be_manager(node)}
         involved = desired | {member.node_id for member in members}
@@ -89,13 +89,13 @@ class Migrator:
         return members
 
     async def _switch(self, target: MigrationTarget, *, overwrite: bool) -> Sequence[Member]:
-        """Prepares the new engine and retires the old one. Returns the members of the new one."""
+        """Prepares the new datastore and retires the old one. Returns the members of the new one."""
         store = self._store
         spec = self._participant.own_spec(target)
         with translate_errors(_WHAT), _refusing_datastore():
             async with store.paused() as index:
                 old = self._managers()
-                status = store.engine.status()
+                status = store.datastore.status()
                 membership = Membership(
                     tuple(replace(member, raft_id=new_raft_id()) for member in old),
                     status.removed_ids | {member.raft_id for member in old},
@@ -138,15 +138,15 @@ class Migrator:
             try:
                 answers = await self._everyone(members, step)
                 if any(members[0].raft_id not in each.member_ids for each in answers):
-                    why = "the leader changed before the switch; the cluster stays on its engine"
+                    why = "the leader changed before the switch; the cluster stays on its datastore"
                     raise Unavailable(_WHAT, why, "try again")
                 if any(each.wrote for each in answers):
-                    size = self._store.engine.quorum.size_warning(len(members))
+                    size = self._store.datastore.quorum.size_warning(len(members))
                     return list(filter(None, [await self._participant.erase_obsolete(), size]))
             except FailedPrecondition as error:
                 problem = error.why
             await asyncio.sleep(POLL_S)
-        if any(member.raft_id == self._store.engine.status().member_id for member in members):
+        if any(member.raft_id == self._store.datastore.status().member_id for member in members):
             what = "the state has moved, but not all managers have confirmed it"
         else:
             what = "the state may have moved"
@@ -185,7 +185,7 @@ class Migrator:
 def _refusing_datastore() -> Iterator[None]:
     try:
         yield
-    except DatastoreError as error:
+    except ExternalDatastoreError as error:
         raise FailedPrecondition(_WHAT, error.reason, error.advice) from error
 
 

@@ -11,13 +11,20 @@ from typing import Any, Final
 
 import grpc.aio
 
-from orch_consensus.engine import ConsensusEngine, Member
-from orch_consensus.errors import ConsensusError, DatastoreError, DurabilityLost, ProposalError, Removed, StateMoved
+from orch_consensus.datastore import Datastore, Member
+from orch_consensus.errors import (
+    ConsensusError,
+    DurabilityLost,
+    ExternalDatastoreError,
+    ProposalError,
+    Removed,
+    StateMoved,
+)
 from orch_consensus.keys import Keyring
-from orch_consensus.replaceable import ReplaceableEngine
+from orch_consensus.replaceable import ReplaceableDatastore
 from orch_etcd import provisioning
 from orch_etcd.directory import write_directory, write_spec
-from orch_manager.engines import datastore_access
+from orch_manager.datastores import datastore_access
 from orch_manager.members.view import is_leader, own_member
 from orch_manager.migration.directories import StateDirectory
 from orch_manager.migration.settings import merged_spec
@@ -49,9 +56,9 @@ class Participant(MigrationServicer):
     """The servicer of `orch.v1.Migration`, and the loop that acts on the outcome.
 
     Args:
-        store: the cluster state. Its engine must be a `ReplaceableEngine`.
+        store: the cluster state. Its datastore must be a `ReplaceableDatastore`.
         directory: the state directory.
-        open_engine: creates the engine to which the directory belongs, given the unlock key.
+        open_datastore: creates the datastore to which the directory belongs, given the unlock key.
         dial: opens a channel to another manager. None for a standalone manager.
         client_certificate: the paths of the certificate and key for etcd with which this node joined, if any.
     """
@@ -61,15 +68,15 @@ class Participant(MigrationServicer):
         store: Store,
         directory: Path,
         *,
-        open_engine: Callable[[bytes | None], ConsensusEngine],
+        open_datastore: Callable[[bytes | None], Datastore],
         dial: Callable[[str], grpc.aio.Channel] | None,
         client_certificate: tuple[str, str],
     ) -> None:
         self._store = store
-        assert isinstance(store.engine, ReplaceableEngine)
-        self._engine = store.engine
+        assert isinstance(store.datastore, ReplaceableDatastore)
+        self._datastore = store.datastore
         self._directory = StateDirectory(directory)
-        self._open_engine = open_engine
+        self._open_datastore = open_datastore
         self._dial = dial
         self._client_certificate = client_certificate
         self._staged: StagedMigration | None = None
@@ -81,12 +88,12 @@ class Participant(MigrationServicer):
         self.lock = asyncio.Lock()
 
     def resume(self, unlock_key: bytes | None) -> None:
-        """Resumes a migration after a restart. The engine must have started.
+        """Resumes a migration after a restart. The datastore must have started.
 
         Raises:
             StateMoved: the directory is a copy from before a migration.
         """
-        if self._engine.status().member_id in self._directory.retired_ids():
+        if self._datastore.status().member_id in self._directory.retired_ids():
             raise StateMoved(self._directory.path)
         self._staged = self._directory.recover()
         self._unlock_key = unlock_key
@@ -96,13 +103,13 @@ class Participant(MigrationServicer):
         return merged_spec(target, self._access().spec, self._client_certificate)
 
     def _access(self) -> DatastoreAccess:
-        return datastore_access(self._engine) or DatastoreAccess()
+        return datastore_access(self._datastore) or DatastoreAccess()
 
     # ---- steps ---------------------------------------------------------------------------------------
 
     async def call(self, member: Member, step: MigrationStep, timeout_s: float) -> MigrationStatus:
         """Runs a step on a manager, which may be this one. Raises `OrchError` if it fails."""
-        own = own_member(self._engine.status())
+        own = own_member(self._datastore.status())
         if self._dial is None or (own is not None and own.node_id == member.node_id):
             return await self.Step(step, None)
         async with self._dial(member.address) as channel:  # A shared channel might be waiting to reconnect.
@@ -128,12 +135,12 @@ class Participant(MigrationServicer):
                     await self._exclusively(partial(self._stage, request.stage))
                 case "finish":
                     response.wrote = await self._finish()
-        except DatastoreError as error:
+        except ExternalDatastoreError as error:
             raise FailedPrecondition(_WHAT, error.reason, error.advice) from error
         except (ConsensusError, OSError) as error:
             reason = error.reason if isinstance(error, ConsensusError) else str(error)
             raise Unavailable(_WHAT, reason, "check its log, and try again") from error
-        status = self._engine.status()
+        status = self._datastore.status()
         response.member_ids.extend({status.member_id, *(member.raft_id for member in status.members)})
         response.removed_ids.extend(status.removed_ids)
         return response
@@ -155,19 +162,19 @@ class Participant(MigrationServicer):
         return await provisioning.check_spec(self.own_spec(target), index=self._store.index)
 
     async def _configure(self, target: MigrationTarget) -> bool:
-        """Changes the settings, and waits until the engine has read them. Returns whether they were different."""
-        spec = provisioning.new_access(self.own_spec(target)).spec  # with the CA, as the engine has it
+        """Changes the settings, and waits until the datastore has read them. Returns whether they were different."""
+        spec = provisioning.new_access(self.own_spec(target)).spec  # with the CA, as the datastore has it
         is_different = spec != self._access().spec
         await asyncio.to_thread(write_spec, self._directory.path, spec)
         async with asyncio.timeout(defaults.MIGRATION_STEP_TIMEOUT_MS / 1000):
-            while spec != self._access().spec:  # noqa: ASYNC110  # the engine polls the file
+            while spec != self._access().spec:  # noqa: ASYNC110  # the datastore polls the file
                 await asyncio.sleep(POLL_S)
         return is_different
 
     async def _stage(self, plan: MigrationPlan) -> None:
         await self._store.read_barrier()
         await self._discard_if_overtaken()
-        own = own_member(self._engine.status())
+        own = own_member(self._datastore.status())
         membership = membership_from_proto(plan.membership)
         member = next((each for each in membership.members if own and each.node_id == own.node_id), None)
         is_overtaken = self._staged is not None or self._store.index != plan.index
@@ -207,7 +214,7 @@ class Participant(MigrationServicer):
         return await self._write_if_leading()
 
     async def _write_if_leading(self) -> bool:
-        if not is_leader(self._engine.status()):
+        if not is_leader(self._datastore.status()):
             return False
         async with self._store.paused():
             return True
@@ -218,10 +225,10 @@ class Participant(MigrationServicer):
         """Acts on the outcome of each migration, until cancelled.
 
         Raises:
-            StorageError, FatalError: the manager has no usable engine, and must exit.
+            StorageError, FatalError: the manager has no usable datastore, and must exit.
         """
         if self._staged is None:
-            status = self._engine.status()
+            status = self._datastore.status()
             if any(status.member_id in each.removed_ids for each in await self._ask(status.members) if each):
                 raise Removed(status.member_id)  # Its whole disk may be a copy from before a migration.
         while True:
@@ -238,7 +245,7 @@ class Participant(MigrationServicer):
         members = membership_from_proto(staged.membership).members
         with suppress(ProposalError):
             await self._write_if_leading()  # This waits for the end of the pause, and then settles the outcome.
-        # The old engine may have lost its quorum to those who have switched.
+        # The old datastore may have lost its quorum to those who have switched.
         answers = [] if self._store.is_retired else await self._ask(members)
         in_use = {member_id for each in answers if each for member_id in each.member_ids}
         has_any_switched = any(member.raft_id in in_use for member in members)
@@ -246,17 +253,17 @@ class Participant(MigrationServicer):
             try:
                 await self._discard_if_overtaken()
                 if self._staged is staged and (self._store.is_retired or has_any_switched):
-                    await self._engine.replace(partial(self._switch, staged))
+                    await self._datastore.replace(partial(self._switch, staged))
                     self._staged = None
                     self._may_erase.set()
             except OSError as error:
                 raise DurabilityLost(f"finish the migration in {self._directory.path}", error) from error
 
-    async def _switch(self, staged: StagedMigration) -> ConsensusEngine:
+    async def _switch(self, staged: StagedMigration) -> Datastore:
         await asyncio.to_thread(self._directory.switch, staged)
         self._store.is_retired = False
         _log.info("migration.switched", index=staged.index)
-        return self._open_engine(self._unlock_key)
+        return self._open_datastore(self._unlock_key)
 
     async def _discard_if_overtaken(self) -> None:
         """Discards a staged migration once the old log has another entry, after which it cannot be retired."""
@@ -288,7 +295,7 @@ class Participant(MigrationServicer):
         """Erases the states that migrations have left in etcd. Returns a warning if that fails."""
         warning = ""
         for access in self._directory.obsolete_states():
-            status = self._engine.status()
+            status = self._datastore.status()
             answers = await self._ask(status.members)
             if not answers or not all(each and status.member_id in each.member_ids for each in answers):
                 break  # A manager may still need the old log to learn the outcome.
@@ -296,8 +303,8 @@ class Participant(MigrationServicer):
                 access.sealing_key = Keyring.generate().format()  # Any key will do.
                 await provisioning.erase_state(access)
                 await asyncio.to_thread(self._directory.mark_erased, access)
-            except (DatastoreError, OSError) as error:
-                reason = error.reason if isinstance(error, DatastoreError) else error
+            except (ExternalDatastoreError, OSError) as error:
+                reason = error.reason if isinstance(error, ExternalDatastoreError) else error
                 warning = f"the old state at {access.spec.prefix} is not erased yet: {reason}; the managers keep trying"
                 _log.debug("migration.erase_failed", prefix=access.spec.prefix, reason=reason)
         return warning

@@ -11,7 +11,7 @@ from orch_rpc.errors import InvalidArgument
 
 
 def merged_spec(target: MigrationTarget, current: DatastoreSpec, joined_with: tuple[str, str]) -> DatastoreSpec:
-    """Returns a manager's settings for the target, which are empty for the embedded engine.
+    """Returns a manager's settings for the target, which are empty for the embedded datastore.
 
     Args:
         target: what the user named.

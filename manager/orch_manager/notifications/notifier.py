@@ -183,7 +183,7 @@ class Notifier:
     async def _beat(self, destination: Destination) -> None:
         """Sends one heartbeat if the cluster works, and returns when the next one is due."""
         due_s = self._clock.monotonic_s() + defaults.NOTIFY_HEARTBEAT_MS / 1000 - _PERIOD_S
-        works = await self._is_current() and self._store.engine.status().problem is None
+        works = await self._is_current() and self._store.datastore.status().problem is None
         if not works or self._may_be_rehearsal():  # its heartbeats would hide an outage of production
             await asyncio.sleep(_FIRST_RETRY_S)
             return

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client import Counter as CounterMetric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from orch_consensus.engine import EndpointStatus, EngineStatus, Observer, Role, Suffrage
+from orch_consensus.datastore import DatastoreStatus, EndpointStatus, Observer, Role, Suffrage
 from orch_consensus.errors import DatastoreFull
 from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
@@ -231,7 +231,7 @@ class StateCollector:
         )
         info.add_metric([self._version, self._node_id, "manager"], 1)
         yield info
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         yield from self._raft(status)
         yield from _datastore(status)
         if not status.applied_index:
@@ -264,7 +264,7 @@ class StateCollector:
         return family
 
     @staticmethod
-    def _raft(status: EngineStatus) -> Iterator[Metric]:
+    def _raft(status: DatastoreStatus) -> Iterator[Metric]:
         for name, text, value in (
             ("orch_raft_has_leader", "1 when a leader is known.", status.leader_id is not None),
             ("orch_raft_is_leader", "1 on the leader.", status.role is Role.LEADER),
@@ -281,9 +281,9 @@ class StateCollector:
             role.add_metric([item.value], float(item is status.role))
         yield role
 
-    def _members(self, status: EngineStatus) -> Iterator[Metric]:
+    def _members(self, status: DatastoreStatus) -> Iterator[Metric]:
         """Yields the member counts and, on the leader, the status of each peer."""
-        members = members_of(self._store.engine)
+        members = members_of(self._store.datastore)
         total = GaugeMetricFamily("orch_raft_members", "Managers by suffrage.", labels=["suffrage"])
         for suffrage in Suffrage:
             total.add_metric([suffrage.value], sum(1 for member in members if member.member.suffrage is suffrage))
@@ -292,7 +292,7 @@ class StateCollector:
         reach = GaugeMetricFamily("orch_raft_peer_reachable", "1 if the leader can reach the peer.", labels=["peer"])
         tolerance = GaugeMetricFamily("orch_raft_failure_tolerance", "Further manager failures tolerated.")
         if status.role is Role.LEADER:
-            quorum = self._store.engine.quorum
+            quorum = self._store.datastore.quorum
             tolerance.add_metric([], quorum.failure_tolerance(member.quorum_status for member in members))
             if status.peers:
                 for item in members:
@@ -300,7 +300,7 @@ class StateCollector:
                     reach.add_metric([item.member.node_id], float(item.reachable))
         yield tolerance
         yield reach
-        if status.datastore is None:
+        if status.external is None:
             yield match
 
 
@@ -314,7 +314,7 @@ class ObjectCollector:
 
     async def in_thread(self) -> list[Metric]:
         """Runs `collect` beside the event loop. A manager without the state would report an empty cluster."""
-        has_state = self._store.engine.status().applied_index
+        has_state = self._store.datastore.status().applied_index
         return await self._store.read_in_thread("", self.collect) if has_state else []
 
     def collect(self) -> list[Metric]:
@@ -494,9 +494,9 @@ def _labels_of(reader: StoreReader, service: Service) -> list[str]:
     return [stack.annotations.name if stack is not None else "", service.spec.annotations.name]
 
 
-def _datastore(status: EngineStatus) -> Iterator[Metric]:
+def _datastore(status: DatastoreStatus) -> Iterator[Metric]:
     """Yields the health of etcd. A value that is unknown has no series."""
-    if (datastore := status.datastore) is None:
+    if (datastore := status.external) is None:
         return
     is_full = datastore.is_full or isinstance(status.problem, DatastoreFull)
     tolerance = datastore.failure_tolerance if datastore.voters else None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from orch_consensus.errors import EngineStopped, ProposalError
+from orch_consensus.errors import DatastoreStopped, ProposalError
 from orch_manager.store.schema import unwrap
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -56,7 +56,7 @@ async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
         try:
             if await store.update(write, reason="cluster init"):
                 _log.info("cluster.created", objects=len(changes.changes))
-        except EngineStopped:
+        except DatastoreStopped:
             return
         except ProposalError:
             await asyncio.sleep(_RETRY_S)

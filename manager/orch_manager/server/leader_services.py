@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from orch_consensus.errors import EngineStopped, NotLeader
+from orch_consensus.errors import DatastoreStopped, NotLeader
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control_loops.allocator.loop import Allocator
@@ -166,7 +166,7 @@ class LeaderServices:
                 group.create_task(transitions.audit_rejections(self._store, faults), name="rejections")
                 for name, service in self._extra_services.items():
                     group.create_task(service(), name=name)
-        except* (NotLeader, EngineStopped):
+        except* (NotLeader, DatastoreStopped):
             _log.info("leader.stopped")
 
     def _on_done(self, task: asyncio.Task[None]) -> None:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import grpc.aio
 
-from orch_consensus.engine import ConsensusEngine
+from orch_consensus.datastore import Datastore
 from orch_consensus.errors import ConsensusError
-from orch_consensus.replaceable import ReplaceableEngine
-from orch_manager import engines
+from orch_consensus.replaceable import ReplaceableDatastore
+from orch_manager import datastores
 from orch_manager.api.autolock import Autolock
 from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
@@ -129,7 +129,7 @@ class ManagerOptions:
     transport: GrpcTransport | None = None
     #: Where to tell orchd about a datastore that cannot be used.
     problem_file: Path | None = None
-    #: The engine's directory, whose contents a migration replaces. An engine in memory has none.
+    #: The datastore's directory, whose contents a migration replaces. A datastore in memory has none.
     state_dir: Path = Path("/nonexistent")
     #: The paths of the client certificate and key for etcd with which this node joined, if any.
     client_certificate: tuple[str, str] = ("", "")
@@ -142,7 +142,7 @@ class Manager:
 
     Args:
         options: the configuration.
-        make_engine: creates the consensus engine.
+        make_datastore: creates the datastore.
         clock: the time source.
         ids: generates IDs and jitter.
     """
@@ -150,7 +150,7 @@ class Manager:
     def __init__(
         self,
         options: ManagerOptions,
-        make_engine: engines.EngineFactory,
+        make_datastore: datastores.DatastoreFactory,
         *,
         clock: Clock | None = None,
         ids: IdSource | None = None,
@@ -161,26 +161,26 @@ class Manager:
         self.metrics = ManagerMetrics()
         observer = RaftObserver(self.metrics)
         self.store = Store(
-            lambda machine: ReplaceableEngine(make_engine(machine, observer)),
+            lambda machine: ReplaceableDatastore(make_datastore(machine, observer)),
             clock_unix_ms=self._clock.unix_ms,
             author=requesting_user,
             check_schema=check_schema,
         )
 
-        def open_engine(unlock_key: bytes | None) -> ConsensusEngine:
-            return engines.engine_factory(options.state_dir, options.transport, unlock_key)(self.store, observer)
+        def open_datastore(unlock_key: bytes | None) -> Datastore:
+            return datastores.datastore_factory(options.state_dir, options.transport, unlock_key)(self.store, observer)
 
         self._migration = Participant(
             self.store,
             options.state_dir,
-            open_engine=open_engine,
+            open_datastore=open_datastore,
             dial=consensus_channels(options.identity) if options.identity is not None else None,
             client_certificate=options.client_certificate,
         )
         self.registry = SessionRegistry(self.store, clock=self._clock, ids=self._ids)
-        self.leader = LeaderTracker(self.store.engine, clock=self._clock)
-        self._changes = MembershipChanger(self.store.engine)
-        self._roles = Roles(self.store.engine)
+        self.leader = LeaderTracker(self.store.datastore, clock=self._clock)
+        self._changes = MembershipChanger(self.store.datastore)
+        self._roles = Roles(self.store.datastore)
         reconciler = MembershipReconciler(self.store, self._changes, self._roles)
         self._takeover = Takeover(
             self.store,
@@ -316,7 +316,7 @@ class Manager:
         interceptors: list[object] = [Authorization(self.policy()), UpgradeGate(self.store)]
         if self._channels is not None:
             forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
-            leader_check = LeaderCheck(self.store.engine.status, self.store.read_barrier)
+            leader_check = LeaderCheck(self.store.datastore.status, self.store.read_barrier)
             interceptors.insert(0, ForwardingInterceptor(self.leader, forwarder, leader_check))
         return Listeners(
             ListenOptions(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
@@ -340,7 +340,7 @@ class Manager:
                 self._changes,
                 self._roles,
                 channels=self._channels,
-                replication=partial(engines.replication_service, self.store.engine, self._options.transport),
+                replication=partial(datastores.replication_service, self.store.datastore, self._options.transport),
             )
             add_RaftServicer_to_server(handler, server)
             add_MigrationServicer_to_server(self._migration, server)
@@ -350,7 +350,7 @@ class Manager:
         # The manager stops when one of `tasks` ends, or when one of `others` fails.
         tasks = [
             asyncio.create_task(self._follow_leadership(), name="leadership"),
-            asyncio.create_task(self.store.engine.wait_stopped(), name="engine"),
+            asyncio.create_task(self.store.datastore.wait_stopped(), name="datastore"),
             asyncio.create_task(stop.wait(), name="stop"),
             asyncio.create_task(self.leader_services.wait_crashed(), name="loops-broke"),
         ]
@@ -367,11 +367,11 @@ class Manager:
         try:
             if (initial_objects := self._options.initial_objects) is not None:
                 others.append(asyncio.create_task(write_initial_objects(self.store, initial_objects), name="bootstrap"))
-            has_datastore = self.store.engine.status().datastore is not None
-            if has_datastore or initial_objects is not None:
+            is_external = self.store.datastore.status().external is not None
+            if is_external or initial_objects is not None:
                 await wait_for_state(self.store)  # An embedded joiner gets it only once it listens.
             problems = ProblemFile(self._options.problem_file)
-            others.append(asyncio.create_task(problems.follow(self.store.engine), name="problems"))
+            others.append(asyncio.create_task(problems.follow(self.store.datastore), name="problems"))
             await self._wait_for_leader_services()
             await listening.start()
             self._serve_metrics()
@@ -405,14 +405,14 @@ class Manager:
 
     async def _wait_for_leader_services(self) -> None:
         """Waits for the leader services if this manager is already the leader, as a sole manager is."""
-        status = self.store.engine.status()
+        status = self.store.datastore.status()
         if is_leader(status):
             await self.leader_services.wait_started()
 
     async def _join(self, address: Address) -> None:
         assert self._channels is not None
         await JoinClient(
-            self.store.engine,
+            self.store.datastore,
             self._channels,
             node_id=self._options.node_id,
             address=address,
@@ -438,14 +438,14 @@ class Manager:
     # ---- leadership ----------------------------------------------------------------------------------
 
     async def _follow_leadership(self) -> None:
-        """Starts and stops the leader services as leadership changes, until the engine stops."""
-        async for change in self.store.engine.leadership():
+        """Starts and stops the leader services as leadership changes, until the datastore stops."""
+        async for change in self.store.datastore.leadership():
             self.metrics.leader_changes.inc()
-            self.metrics.export_own_log(enabled=self.store.engine.status().datastore is None)
+            self.metrics.export_own_log(enabled=self.store.datastore.status().external is None)
             self.leader.changed(is_local=False)
             await self.leader_services.stop()
             if change.is_leader and await self._takeover.prepare(change.term):
                 _log.info("leader.started", term=change.term)
                 self.leader_services.start()
                 self.leader.changed(is_local=True)
-        await self.store.engine.wait_stopped()  # raises the reason, which decides the exit status
+        await self.store.datastore.wait_stopped()  # raises the reason, which decides the exit status

@@ -1,4 +1,4 @@
-"""Keeps a manager that has no state from answering, and tells orchd why its datastore cannot be used."""
+"""Keeps a manager that has no state from answering, and tells orchd why its external datastore cannot be used."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import grpc.aio
 
-from orch_consensus.engine import ConsensusEngine
+from orch_consensus.datastore import Datastore
 from orch_manager.errors import explain
 from orch_manager.store.store import Store
 from orch_proto import defaults
@@ -31,7 +31,7 @@ async def wait_for_state(store: Store) -> bool:
     """Returns whether the store holds the cluster, after a short wait unless the datastore is known to be unusable."""
     deadline_s = asyncio.get_running_loop().time() + defaults.LEADER_WAIT_MS / 1000
     while not store.all(Cluster):
-        if store.engine.status().problem is not None or asyncio.get_running_loop().time() > deadline_s:
+        if store.datastore.status().problem is not None or asyncio.get_running_loop().time() > deadline_s:
             return False
         await asyncio.sleep(_POLL_S)
     return True
@@ -59,7 +59,7 @@ class StateRequired(Interceptor):
     async def _refuse(self, requests: AsyncIterator[bytes], context: Any) -> bytes:
         await wait_for_first_request(requests)
         what = "this manager does not have the cluster's state"
-        problem = self._store.engine.status().problem
+        problem = self._store.datastore.status().problem
         if problem is None:
             raise Unavailable(what, "it is still waiting for it", "use another manager, or see orch node info there")
         raise Unavailable(what, *explain(problem, caller_of(context)))
@@ -83,11 +83,11 @@ class ProblemFile:
                 self._path.unlink(missing_ok=True)
             self._written = (reason, advice)
 
-    async def follow(self, engine: ConsensusEngine) -> None:
+    async def follow(self, datastore: Datastore) -> None:
         """Reports the datastore's problems until cancelled. Without one, it waits for a migration's election."""
         self.report()
-        async for _ in engine.leadership():
-            while (status := engine.status()).datastore is not None:
+        async for _ in datastore.leadership():
+            while (status := datastore.status()).external is not None:
                 if status.problem is None:
                     self.report()
                 else:

@@ -6,10 +6,10 @@ import asyncio
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_etcd import directory as etcd_directory
-from orch_manager import engines
-from orch_manager.engines import EngineFactory
+from orch_manager import datastores
+from orch_manager.datastores import DatastoreFactory
 from orch_manager.server.bootstrap import read_initial_objects
 from orch_manager.state.autolock import parse_key
 from orch_proto.objects_pb2 import StoreChanges
@@ -48,8 +48,8 @@ class StartupOptions:
 class PreparedState:
     """The result of preparing the state directory."""
 
-    #: Creates the consensus engine for that directory.
-    make_engine: EngineFactory
+    #: Creates the datastore for that directory.
+    make_datastore: DatastoreFactory
     #: The initial objects of a new cluster, which are written unless they already exist.
     initial_objects: StoreChanges | None = None
     #: The key that unlocked the state.
@@ -73,10 +73,10 @@ async def prepare_state(options: StartupOptions, transport: Transport | None) ->
 def _prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
     directory = options.state_dir
     unlock_key = _unlock_key(options.unlock_key_file)
-    is_new = not engines.is_initialised(directory)
+    is_new = not datastores.is_initialised(directory)
     initial_objects = _initial_objects(options.bootstrap, is_new=is_new)
     if is_new and initial_objects is not None:
-        bootstrap_cluster(directory, Member(engines.new_raft_id(), options.node_id, options.address))
+        bootstrap_cluster(directory, Member(datastores.new_raft_id(), options.node_id, options.address))
     elif is_new and options.join is not None:
         unlock_key = _prepare_joiner(directory, options.join, *options.client_certificate)
     elif not is_locked(directory):
@@ -86,18 +86,18 @@ def _prepare_state(options: StartupOptions, transport: Transport | None) -> Prep
     if options.force_new_cluster and not is_new:
         removed = force_new_cluster(directory, unlock_key=unlock_key)
         _log.warning("cluster.recovered", removed=[member.node_id for member in removed])
-    return PreparedState(engines.engine_factory(directory, transport, unlock_key), initial_objects, unlock_key)
+    return PreparedState(datastores.datastore_factory(directory, transport, unlock_key), initial_objects, unlock_key)
 
 
 def _prepare_joiner(directory: Path, datastore: GetDatastoreResponse, cert_file: str, key_file: str) -> bytes | None:
-    """Prepares the directory for the cluster's engine, and returns the key that it is locked with."""
+    """Prepares the directory for the cluster's datastore, and returns the key that it is locked with."""
     if not datastore.HasField("access"):
-        prepare_joiner(directory, engines.new_raft_id())
+        prepare_joiner(directory, datastores.new_raft_id())
         return None
     if cert_file:
         datastore.access.spec.cert_file, datastore.access.spec.key_file = cert_file, key_file
     unlock_key = datastore.unlock_key or None
-    etcd_directory.write_directory(directory, datastore.access, engines.new_raft_id(), unlock_key)
+    etcd_directory.write_directory(directory, datastore.access, datastores.new_raft_id(), unlock_key)
     return unlock_key
 
 

@@ -1,6 +1,6 @@
 """The errors of the store.
 
-`Store.update` also raises the consensus engine's proposal errors. After ProposalOutcomeUnknown, the write may have
+`Store.update` also raises the datastore's proposal errors. After ProposalOutcomeUnknown, the write may have
 been applied. After any other, nothing was written.
 """
 

@@ -7,7 +7,7 @@ predecessor. Any other entry in between, such as a new leader's first write, dis
 import struct
 from collections.abc import Sequence
 
-from orch_consensus.engine import Applied, ConsensusEngine
+from orch_consensus.datastore import Applied, Datastore
 from orch_consensus.errors import ProposalOutcomeUnknown
 from orch_proto.defaults import BATCH_BYTES, ENTRY_BYTES, PROPOSAL_TIMEOUT_MS
 
@@ -18,19 +18,19 @@ _HEADER = struct.Struct(">4sQ?")
 _TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
 
 
-async def propose(engine: ConsensusEngine, data: bytes) -> Applied:
+async def propose(datastore: Datastore, data: bytes) -> Applied:
     """Commits encoded transactions, in fragments if necessary, and returns the outcome of the last entry.
 
     Raises:
-        ProposalError: see `ConsensusEngine.propose`.
+        ProposalError: see `Datastore.propose`.
     """
     if len(data) <= ENTRY_BYTES:
-        return await engine.propose(data, timeout_s=_TIMEOUT_S)
+        return await datastore.propose(data, timeout_s=_TIMEOUT_S)
     previous_index = 0
     for start in range(0, len(data), BATCH_BYTES):
         end = start + BATCH_BYTES
         header = _HEADER.pack(_MARKER, previous_index, end >= len(data))
-        applied = await engine.propose(header + data[start:end], timeout_s=_TIMEOUT_S)
+        applied = await datastore.propose(header + data[start:end], timeout_s=_TIMEOUT_S)
         previous_index = applied.index
     if not applied.result:
         raise ProposalOutcomeUnknown("another leader interrupted the write")

@@ -15,7 +15,7 @@ import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from orch_consensus.engine import Member, Role, Suffrage
+from orch_consensus.datastore import Member, Role, Suffrage
 from orch_consensus.errors import MembershipError, ProposalError, StateUnsupported
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.store.store import Store
@@ -72,10 +72,10 @@ class Takeover:
     """Runs between winning an election and starting the leader's services.
 
     Args:
-        store: the cluster state and its consensus engine.
+        store: the cluster state and its datastore.
         leader: tells callers why no leader is working meanwhile.
         identity: the certificate for calls to other managers, or None for a standalone manager.
-        reconcile_members: completes promotions and demotions in the consensus engine. It writes no stored object.
+        reconcile_members: completes promotions and demotions in the datastore. It writes no stored object.
         transfer_leadership: transfers the leadership to a voter whose node ID is not among those given.
     """
 
@@ -129,18 +129,18 @@ class Takeover:
         return False
 
     def _is_leader_in(self, term: int) -> bool:
-        status = self._store.engine.status()
+        status = self._store.datastore.status()
         return status.role is Role.LEADER and status.term == term
 
     async def _attempt(self, term: int, *, is_transfer_overdue: bool) -> None:
         # A demoted leader leaves its own removal to its successor, and would hand the leadership back for ever.
         await self._reconcile_members()
-        engine = self._store.engine
-        members = [member for member in engine.members if member.suffrage is Suffrage.VOTER]
+        datastore = self._store.datastore
+        members = [member for member in datastore.members if member.suffrage is Suffrage.VOTER]
         voters = await asyncio.gather(*map(self._ask, members))
         if not self._is_leader_in(term):
             return
-        action = next_action(voters, engine.quorum.needed(len(voters)), is_transfer_overdue=is_transfer_overdue)
+        action = next_action(voters, datastore.quorum.needed(len(voters)), is_transfer_overdue=is_transfer_overdue)
         if action is Action.TRANSFER:
             excluded = [each.node_id for each, voter in zip(members, voters, strict=True) if voter is not Voter.OLD]
             if await self._transfer_leadership(excluded):
@@ -151,7 +151,7 @@ class Takeover:
 
     async def _ask(self, member: Member) -> Voter:
         """Asks a manager's health service, because the stored node versions are stale while no dispatcher runs."""
-        if member.raft_id == self._store.engine.status().member_id:
+        if member.raft_id == self._store.datastore.status().member_id:
             return Voter.NEW
         if self._identity is None:
             return Voter.ABSENT

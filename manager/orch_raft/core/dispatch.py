@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.errors import SafetyViolation
 from orch_raft.core import election, follower, reads, reconfiguration, replication, transfer
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind

@@ -6,7 +6,7 @@ A follower that suspects that the leader has exited gives up its lease and campa
 they suspect it too, so a minority cannot depose a living leader. See docs/decisions/0061-fast-failover.md.
 """
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.roles import become_candidate, become_follower, become_leader, become_pre_candidate
 from orch_raft.core.state import MemberState, Suspicion

@@ -3,7 +3,7 @@
 import random
 from collections.abc import Sequence
 
-from orch_consensus.engine import MembershipChange, Role
+from orch_consensus.datastore import MembershipChange, Role
 from orch_consensus.entries import Entry
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core import election, reads, reconfiguration, replication, transfer

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.entries import Entry
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.messages import Message

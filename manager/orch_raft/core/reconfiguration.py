@@ -5,7 +5,7 @@ configurations differ by at most one voter, so their majorities overlap. For thi
 after committing both the previous change and an entry of its own term.
 """
 
-from orch_consensus.engine import MembershipAction, MembershipChange, Role
+from orch_consensus.datastore import MembershipAction, MembershipChange, Role
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import ApplyFailed
 from orch_consensus.membership import Membership

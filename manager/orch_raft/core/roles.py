@@ -1,6 +1,6 @@
 """Role transitions (Raft paper, figure 4)."""
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.entries import Entry, EntryKind
 from orch_raft.core.messages import NO_MEMBER
 from orch_raft.core.progress import Progress

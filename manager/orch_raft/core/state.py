@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass, field
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_consensus.quorum import majority
 from orch_raft.core.config import CoreConfig

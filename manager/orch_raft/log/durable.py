@@ -5,7 +5,7 @@
 An entry at an existing index replaces the log from that index onwards. This is how a follower drops a conflicting
 suffix (Raft paper, figure 2, AppendEntries 3). A `ReceivedMark` discards all earlier entries. Recovery replays both.
 
-The log is not thread-safe. The engine serialises access through a `LogWorker`.
+The log is not thread-safe. The datastore serialises access through a `LogWorker`.
 """
 
 import time
@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from orch_consensus.engine import Observer
+from orch_consensus.datastore import Observer
 from orch_consensus.entries import Entry
 from orch_consensus.errors import DurabilityLost, LogCorrupt
 from orch_consensus.files import Files
 from orch_consensus.keys import Keyring
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log.records import HardState, ReceivedMark, WriteBatch, encoded_bytes
 from orch_raft.log.segment import (
     HEADER_BYTES,
@@ -71,7 +71,7 @@ class DurableLog:
     """The write-ahead log in one directory."""
 
     def __init__(
-        self, files: Files, directory: Path, keyring: Keyring, options: EngineOptions, observer: Observer | None = None
+        self, files: Files, directory: Path, keyring: Keyring, options: RaftOptions, observer: Observer | None = None
     ) -> None:
         self._files = files
         self._directory = directory

@@ -26,7 +26,7 @@ from zlib import crc32
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from orch_consensus.engine import SnapshotWriter
+from orch_consensus.datastore import SnapshotWriter
 from orch_consensus.errors import DurabilityLost, SnapshotCorrupt, UnknownFormat
 from orch_consensus.files import Files, WritableFile
 from orch_consensus.keys import Keyring, new_salt

@@ -8,7 +8,7 @@ from typing import Any, BinaryIO, cast
 import grpc
 import grpc.aio
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.exit_watch import wait_for_exit
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub

@@ -1,10 +1,10 @@
-"""The interface between the engine and a transport."""
+"""The interface between the datastore and a transport."""
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import BinaryIO, Protocol
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
 
@@ -13,7 +13,7 @@ SnapshotOpener = Callable[[], AbstractContextManager[tuple[SnapshotMeta, BinaryI
 
 
 class Receiver(Protocol):
-    """The engine as seen by a transport. All methods must be called on the event loop."""
+    """The datastore as seen by a transport. All methods must be called on the event loop."""
 
     def messages_arrived(self, messages: Sequence[Message]) -> None:
         """Delivers messages from an authenticated sender."""

@@ -33,7 +33,7 @@ class RaftService:
     """The replication calls of `orch.v1.Raft`. The server's credentials and access table restrict them to managers.
 
     Args:
-        receiver: The engine.
+        receiver: The datastore.
         transport: Receives the address that each peer advertises in its first batch.
     """
 

@@ -1,4 +1,4 @@
-"""Runs each test on both engines."""
+"""Runs each test on both datastores."""
 
 from pathlib import Path
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from orch_raft import driver
-from support.consensus.clusters import EngineCluster
+from support.consensus.clusters import DatastoreCluster
 from support.etcd.etcd_cluster import EtcdCluster
 from support.etcd.fixtures import etcd  # noqa: F401 -- a fixture
 from support.raft.fixtures import steady_leader  # noqa: F401 -- a fixture
@@ -14,7 +14,7 @@ from support.raft.raft_cluster import RaftCluster
 
 
 @pytest.fixture(params=["embedded", "etcd"])
-def cluster(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EngineCluster[Any]:
+def cluster(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DatastoreCluster[Any]:
     """A cluster that is yet to be created."""
     if request.param == "etcd":
         return EtcdCluster(tmp_path, request.getfixturevalue("etcd"))

@@ -1,4 +1,4 @@
-"""Mutation tests: the tests of the Raft core and of the etcd engine catch bugs injected into a copy of them."""
+"""Mutation tests: the tests of the Raft core and of the etcd datastore catch bugs injected into a copy of them."""
 
 from pathlib import Path
 

@@ -1,13 +1,13 @@
-"""What every engine promises with several members (orch_consensus/engine.py)."""
+"""What every datastore promises with several members (orch_consensus/datastore.py)."""
 
 import asyncio
 from dataclasses import replace
 
 import pytest
 
-from orch_consensus.engine import LeadershipChange, MembershipAction, MembershipChange, Role, Suffrage
+from orch_consensus.datastore import LeadershipChange, MembershipAction, MembershipChange, Role, Suffrage
 from orch_consensus.errors import (
-    DatastoreError,
+    ExternalDatastoreError,
     MembershipError,
     NotLeader,
     ProposalError,
@@ -34,8 +34,8 @@ async def test_members_join_and_converge(cluster: Cluster) -> None:
     await write(leader, numbered(100))
     for _ in range(2):
         assert await cluster.agree() == numbered(30) + numbered(100)
-        for raft_id, engine in cluster.engines.items():
-            assert set(engine.status().members) == {member(1), member(2), member(3)}
+        for raft_id, datastore in cluster.datastores.items():
+            assert set(datastore.status().members) == {member(1), member(2), member(3)}
             assert cluster.machines[raft_id].indexes == sorted(set(cluster.machines[raft_id].indexes))
         await cluster.restart()
 
@@ -44,7 +44,7 @@ async def test_members_join_and_converge(cluster: Cluster) -> None:
 async def test_a_follower_refuses_changes_and_names_the_leader(cluster: Cluster) -> None:
     """Only the leader writes. The others know who it is."""
     leader = await cluster.grow(2)
-    follower = cluster.engines[2]
+    follower = cluster.datastores[2]
     await follower.read_barrier()
     assert await anext(follower.leadership()) == LeadershipChange(leader.status().term, is_leader=False, leader_id=1)
     for call in (
@@ -71,9 +71,9 @@ async def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> Non
     assert cluster.machines[new.status().member_id].commands == numbered(50)
     assert (await propose(new, b"after")).term > last.term
     await until(lambda: old.status().role is not Role.LEADER)
-    with pytest.raises((ReadUnconfirmed, DatastoreError)) as caught:
+    with pytest.raises((ReadUnconfirmed, ExternalDatastoreError)) as caught:
         await old.read_barrier(timeout_s=0.1)
-    assert caught.type is DatastoreError or "cannot guarantee an up-to-date read" in str(caught.value)
+    assert caught.type is ExternalDatastoreError or "cannot guarantee an up-to-date read" in str(caught.value)
     with pytest.raises(ProposalError) as refused:
         await propose(old, b"refused")
     assert not isinstance(refused.value, ProposalOutcomeUnknown)
@@ -90,7 +90,7 @@ async def test_lagging_member_installs_snapshot(cluster: Cluster, caplog: pytest
     metrics = ManagerMetrics()
     cluster.configure(snapshot_every_entries=200, keep_entries=20)
     leader = await cluster.grow(3)
-    await cluster.engines[3].stop()
+    await cluster.datastores[3].stop()
     await cluster.create(3, observer=RaftObserver(metrics)).start()
     await cluster.agree()
     cluster.cut(3)
@@ -105,7 +105,7 @@ async def test_lagging_member_installs_snapshot(cluster: Cluster, caplog: pytest
     await cluster.join(4)
     await cluster.restart()
     assert await cluster.agree() == [*commands, b"last"]
-    assert all(len(engine.status().members) == 4 for engine in cluster.engines.values())
+    assert all(len(datastore.status().members) == 4 for datastore in cluster.datastores.values())
 
 
 @running
@@ -115,12 +115,12 @@ async def test_reads_are_linearizable_on_every_member(cluster: Cluster) -> None:
     for count, data in enumerate(numbered(20), 1):
         applied = await propose(leader, data)
         for raft_id in (3, 2, 1):
-            assert await cluster.engines[raft_id].read_barrier() >= applied.index
+            assert await cluster.datastores[raft_id].read_barrier() >= applied.index
             assert len(cluster.machines[raft_id].commands) == count
     for raft_id in (3, 1):
         cluster.cut(raft_id)
-        with pytest.raises((ReadUnconfirmed, DatastoreError)):
-            await cluster.engines[raft_id].read_barrier(timeout_s=0.1)
+        with pytest.raises((ReadUnconfirmed, ExternalDatastoreError)):
+            await cluster.datastores[raft_id].read_barrier(timeout_s=0.1)
 
 
 @running
@@ -147,7 +147,7 @@ async def test_a_failed_transfer_leaves_a_leader(cluster: Cluster) -> None:
     cluster.detect_failures_quickly()
     leader = await cluster.grow(3)
     away = leader.status().peers[0].raft_id
-    await cluster.engines.pop(away).stop()
+    await cluster.datastores.pop(away).stop()
     await until(lambda: not next(peer for peer in leader.status().peers if peer.raft_id == away).reachable)
     with pytest.raises(MembershipError, match="cannot transfer leadership"):
         await leader.transfer_leadership(away, timeout_s=0.5)
@@ -184,8 +184,8 @@ async def test_membership_changes_reach_every_member_and_survive_a_restart(clust
     cluster.detect_failures_quickly()
     for _ in range(2):
         await cluster.agree()
-        for engine in cluster.engines.values():
-            assert set(engine.status().members) == {member(1), moved, replace(member(3), suffrage=Suffrage.LEARNER)}
+        for datastore in cluster.datastores.values():
+            assert set(datastore.status().members) == {member(1), moved, replace(member(3), suffrage=Suffrage.LEARNER)}
         await cluster.restart()
 
 
@@ -220,7 +220,7 @@ async def test_removed_member_stops(cluster: Cluster) -> None:
     leader = await cluster.grow(3)
     await cluster.change(MembershipAction.REMOVE, 3)
     with pytest.raises(Removed, match="was removed from the cluster"):
-        await cluster.engines[3].wait_stopped()
+        await cluster.datastores[3].wait_stopped()
     await propose(leader, b"x")
     assert leader.status().removed_ids == {3}
     with pytest.raises(MembershipError, match="cannot be reused"):
@@ -232,7 +232,7 @@ async def test_a_member_that_was_removed_while_down_stops(cluster: Cluster) -> N
     """A member learns of its removal when it returns, even if a snapshot has replaced that entry."""
     cluster.configure(snapshot_every_entries=50, keep_entries=1)
     leader = await cluster.grow(3)
-    await cluster.engines[3].stop()
+    await cluster.datastores[3].stop()
     removal = await cluster.change(MembershipAction.REMOVE, 3)
     await write(leader, numbered(200))
     await until(lambda: leader.status().last_snapshot_index > removal.index)
@@ -261,14 +261,14 @@ async def test_only_voters_lead(cluster: Cluster) -> None:
     await cluster.grow(2)
     await cluster.change(MembershipAction.DEMOTE, 2)
     await cluster.agree()
-    await cluster.engines[1].stop()
+    await cluster.datastores[1].stop()
     cluster.prepare_joiner(3)
     for _ in range(2):
-        await cluster.engines[2].stop()
+        await cluster.datastores[2].stop()
         others = [await cluster.start(raft_id) for raft_id in (2, 3)]
         await asyncio.sleep(0.4)  # nothing is to happen
-        for engine in others:
-            assert engine.status().role is Role.FOLLOWER
+        for datastore in others:
+            assert datastore.status().role is Role.FOLLOWER
             with pytest.raises(NotLeader):
-                await propose(engine, b"x")
-            await engine.stop()
+                await propose(datastore, b"x")
+            await datastore.stop()

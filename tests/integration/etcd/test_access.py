@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Role
-from orch_consensus.errors import DatastoreError, DatastoreFull
+from orch_consensus.datastore import Role
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError
 from orch_consensus.membership import Membership
 from orch_etcd import provisioning
 from orch_etcd.client import EtcdClient
@@ -82,7 +82,7 @@ async def test_a_mistake_in_the_settings_is_explained(etcd: EtcdServer, tmp_path
             spec = DatastoreSpec(endpoints=[etcd.endpoints[0].replace("https", "http")], prefix="/orch/")
         case "closed port":
             spec.endpoints[:] = [f"https://{etcd.host}:1"]
-    with pytest.raises(DatastoreError, match=REFUSALS[mistake]):
+    with pytest.raises(ExternalDatastoreError, match=REFUSALS[mistake]):
         await check_spec(spec)
 
 
@@ -91,7 +91,10 @@ async def test_a_host_name_that_the_certificate_does_not_list_is_explained(tmp_p
     """The error names the endpoint, and says that its address is at fault."""
     etcd = EtcdServer(tmp_path, tls=True)
     etcd.authority.issue("member", addresses=["192.0.2.1"])  # replaces its files
-    with etcd, pytest.raises(DatastoreError, match=f"at {etcd.endpoints[0]} .* mismatch.* address that it lists"):
+    with (
+        etcd,
+        pytest.raises(ExternalDatastoreError, match=f"at {etcd.endpoints[0]} .* mismatch.* address that it lists"),
+    ):
         await check_spec(etcd.spec())
 
 
@@ -99,7 +102,7 @@ async def test_a_host_name_that_the_certificate_does_not_list_is_explained(tmp_p
 async def test_https_to_a_plain_etcd_is_explained(on_own: EtcdCluster) -> None:
     """It is not mistaken for an etcd that is down."""
     etcd = on_own.etcd
-    with pytest.raises(DatastoreError, match="whether it uses http or https"):
+    with pytest.raises(ExternalDatastoreError, match="whether it uses http or https"):
         await check_spec(etcd.spec(endpoints=[etcd.endpoints[0].replace("http", "https")]))
 
 
@@ -109,7 +112,9 @@ async def test_one_wrong_endpoint_is_refused_but_does_not_stop_a_manager(cluster
     await cluster.bootstrap()
     spec, dead = cluster.access.spec, f"https://{cluster.etcd.host}:1"
     spec.endpoints.insert(0, dead)
-    with pytest.raises(DatastoreError, match=f"etcd at {dead} refuses the connection; .* or leave out that endpoint"):
+    with pytest.raises(
+        ExternalDatastoreError, match=f"etcd at {dead} refuses the connection; .* or leave out that endpoint"
+    ):
         await check_spec(spec)
     write_spec(cluster.path(1), spec)
     await propose(await cluster.start(1), b"x")
@@ -118,17 +123,17 @@ async def test_one_wrong_endpoint_is_refused_but_does_not_stop_a_manager(cluster
 @running
 async def test_files_that_would_fail_the_next_start_are_reported(cluster: EtcdCluster) -> None:
     """The manager keeps working with the settings that it has read, and says what is wrong until it is corrected."""
-    engine = await cluster.grow(1)
+    datastore = await cluster.grow(1)
 
     def reported() -> str:
-        datastore = engine.status().datastore
-        return str(datastore.file_problem or "") if datastore else ""
+        external = datastore.status().external
+        return str(external.file_problem or "") if external else ""
 
     spec = cluster.etcd.spec()
     spec.prefix, spec.cert_file = cluster.keys.prefix, "/mistyped.pem"
     write_spec(cluster.path(1), spec)
     await until(lambda: "/mistyped.pem, cannot be read" in reported())
-    await write(engine, [b"still"], at_once=1)
+    await write(datastore, [b"still"], at_once=1)
     write_spec(cluster.path(1), cluster.access.spec)
     await until(lambda: not reported())
 
@@ -143,7 +148,7 @@ async def test_certificate_files_are_replaced_while_running(cluster: EtcdCluster
             shutil.copy(source, target)
 
     def expiry() -> int:
-        status = leader.status().datastore
+        status = leader.status().external
         return status.certificate_expiry_unix_ms if status else 0
 
     install(cluster.etcd.authority.issue("old", days=1))
@@ -175,7 +180,7 @@ def test_files_that_change_while_they_are_read_are_refused(tmp_path: Path, monke
         load(context, certificate, key, password)
 
     monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", renew_and_load)
-    with pytest.raises(DatastoreError, match="not a certificate and its key"):
+    with pytest.raises(ExternalDatastoreError, match="not a certificate and its key"):
         read_tls_files(DatastoreSpec(cert_file=str(new[0]), key_file=str(old[1])))
 
 
@@ -201,13 +206,13 @@ async def test_a_role_that_is_limited_to_the_prefix_is_enough(with_users: EtcdCl
     cluster.configure(snapshot_every_entries=10)
     await write(await cluster.grow(2), numbered(20))
     await until(lambda: cluster.recorders[1].snapshots)
-    await cluster.engines[1].stop()
+    await cluster.datastores[1].stop()
     await propose(await cluster.leader(), b"next")
     elsewhere, unknown = etcd.spec("/elsewhere/"), etcd.spec("/orch/")
     use(elsewhere, etcd.authority.issue("orch"))
     use(unknown, etcd.authority.issue("unknown"))
     for spec in (elsewhere, unknown):
-        with pytest.raises(DatastoreError, match="etcd denies access; grant the user"):
+        with pytest.raises(ExternalDatastoreError, match="etcd denies access; grant the user"):
             await check_spec(spec)
     etcd.ctl("user", "revoke-role", "orch", "orch")
     await cluster.problem(2, "etcd denies access")
@@ -297,10 +302,10 @@ async def test_altered_values_are_never_applied(cluster: EtcdCluster, damage: st
         cluster.etcd.ctl("del", second.decode())
     else:
         await cluster.put(changes[damage])
-    engine = await cluster.start(1)
+    datastore = await cluster.start(1)
     problem = await cluster.problem(1, "in etcd is missing or was altered; undo the change")
     assert {"snapshot": part, "term": keys.meta}.get(damage, second).decode() in problem.reason
-    assert engine.status().role is Role.FOLLOWER
+    assert datastore.status().role is Role.FOLLOWER
     assert cluster.machines[1].commands in ([], [b"snapshot", b"0"])
     await cluster.put(original)
     assert await cluster.agree() == [b"snapshot", *numbered(3)]
@@ -318,14 +323,16 @@ async def test_a_prefix_holds_one_cluster(
     await write(await cluster.grow(1), numbered(3), at_once=1)
     assert await check_spec(other.access.spec) == cluster.access.state_id
     before = await cluster.read(cluster.keys.root)
-    with pytest.raises(DatastoreError, match=r"already holds a cluster .*--datastore-prefix.*--datastore-overwrite"):
+    with pytest.raises(
+        ExternalDatastoreError, match=r"already holds a cluster .*--datastore-prefix.*--datastore-overwrite"
+    ):
         await create_state(other.access, MEMBERSHIP)
-    with pytest.raises(DatastoreError, match="still has running managers; stop them first"):
+    with pytest.raises(ExternalDatastoreError, match="still has running managers; stop them first"):
         await create_state(other.access, MEMBERSHIP, overwrite=True)
     await erase_state(other.access)
     assert await cluster.read(cluster.keys.root) == before
     await cluster.stop()
-    with pytest.raises(DatastoreError, match="already holds a cluster"):
+    with pytest.raises(ExternalDatastoreError, match="already holds a cluster"):
         await create_state(other.access, MEMBERSHIP)
     await other.bootstrap(overwrite=True)
     await cluster.start(1)
@@ -360,7 +367,7 @@ async def test_a_late_erasure_spares_the_next_state(
 async def test_a_state_in_use_is_not_erased(cluster: EtcdCluster) -> None:
     """A manager that was recovered by force takes a migration for failed, although the others have switched."""
     await cluster.grow(1)
-    with pytest.raises(DatastoreError, match="another manager is still using it"):
+    with pytest.raises(ExternalDatastoreError, match="another manager is still using it"):
         await erase_state(cluster.access)
     await check_access(cluster.access)
 
@@ -368,10 +375,10 @@ async def test_a_state_in_use_is_not_erased(cluster: EtcdCluster) -> None:
 @running
 async def test_a_state_that_others_have_led_since_is_not_erased(cluster: EtcdCluster) -> None:
     """Its managers may be down. Whoever missed their election cannot know that the state is obsolete."""
-    engine = await cluster.grow(1)
-    await engine.stop()
-    cluster.access.known_term = engine.status().term - 1
-    with pytest.raises(DatastoreError, match="another manager has led it since"):
+    datastore = await cluster.grow(1)
+    await datastore.stop()
+    cluster.access.known_term = datastore.status().term - 1
+    with pytest.raises(ExternalDatastoreError, match="another manager has led it since"):
         await erase_state(cluster.access)
     cluster.access.known_term += 1
     await erase_state(cluster.access)
@@ -382,7 +389,7 @@ async def test_a_state_that_others_have_led_since_is_not_erased(cluster: EtcdClu
 async def test_an_older_copy_does_not_replace_a_state_that_awaits_its_first_leader(cluster: EtcdCluster) -> None:
     """After a migration's switch, that state is the only one. Neither a deposed leader nor a restore may replace it."""
     await create_state(cluster.access, MEMBERSHIP, cluster_id="ours", index=20)
-    with pytest.raises(DatastoreError, match="already holds a cluster"):
+    with pytest.raises(ExternalDatastoreError, match="already holds a cluster"):
         await create_state(new_access(cluster.access.spec), MEMBERSHIP, cluster_id="ours", index=19)
 
 
@@ -390,7 +397,7 @@ async def test_an_older_copy_does_not_replace_a_state_that_awaits_its_first_lead
 async def test_an_interrupted_creation_can_be_repeated(cluster: EtcdCluster) -> None:
     """A state that has never had a leader is replaced, unless it belongs to another cluster."""
     await create_state(new_access(cluster.access.spec), MEMBERSHIP, cluster_id="ours")
-    with pytest.raises(DatastoreError, match="already holds a cluster"):
+    with pytest.raises(ExternalDatastoreError, match="already holds a cluster"):
         await create_state(new_access(cluster.access.spec), MEMBERSHIP, cluster_id="theirs")
     await cluster.bootstrap(cluster_id="ours")
     await check_access(cluster.access)

@@ -1,4 +1,4 @@
-"""The engine behind proxies, load balancers and slow networks, and with files that it did not write."""
+"""The datastore behind proxies, load balancers and slow networks, and with files that it did not write."""
 
 import asyncio
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_etcd import client
 from orch_etcd.directory import write_spec
 from orch_etcd.provisioning import check_spec, new_access
@@ -65,7 +65,7 @@ async def test_a_sick_member_behind_one_address_is_left(on_own: EtcdCluster, mon
         sick.kill(1)
         on_own.access.spec.endpoints[:] = [proxy.url]
         async with on_own.direct() as state:
-            with pytest.raises(DatastoreError, match="no quorum"):
+            with pytest.raises(ExternalDatastoreError, match="no quorum"):
                 await state.client.get(b"key")
             proxy.redirect(on_own.etcd.endpoints[0])
             monkeypatch.setattr(client, "_RETRY_FOR_S", 5)
@@ -106,16 +106,16 @@ async def test_a_snapshot_without_the_rest_of_the_log_is_no_state(
     """A manager never goes back behind what it knew before a restart, such as a revoked certificate."""
 
     async def fail(*_: object) -> Sequence[KeyValue]:
-        raise DatastoreError("etcd is gone", "wait")
+        raise ExternalDatastoreError("etcd is gone", "wait")
 
     await cluster.bootstrap(write_state=lambda stream: stream.writelines([b"snapshot\n"]))
     await write(await cluster.start(1), numbered(3), at_once=1)
     await cluster.stop()
     with monkeypatch.context() as patch:
         patch.setattr(SharedState, "records_from", fail)
-        engine = await cluster.start(1)
+        datastore = await cluster.start(1)
         await cluster.problem(1, "etcd is gone")
-        assert (engine.status().applied_index, cluster.machines[1].commands) == (0, [])
+        assert (datastore.status().applied_index, cluster.machines[1].commands) == (0, [])
     assert await cluster.agree() == [b"snapshot", *numbered(3)]
 
 
@@ -129,6 +129,6 @@ async def test_a_manager_with_a_malformed_file_still_names_its_etcd(cluster: Etc
         spec.key_file = str(cluster.path(1) / file)
     write_spec(cluster.path(1), spec)
     await asyncio.to_thread((cluster.path(1) / file).write_text, "nonsense")
-    status = (await cluster.start(1)).status().datastore
+    status = (await cluster.start(1)).status().external
     assert status is not None
     assert (status.prefix, [each.url for each in status.endpoints]) == (spec.prefix, list(spec.endpoints))

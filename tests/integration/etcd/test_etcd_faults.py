@@ -1,4 +1,4 @@
-"""The etcd engine when connections, leases and etcd's members fail."""
+"""The etcd datastore when connections, leases and etcd's members fail."""
 
 import asyncio
 import signal
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from orch_consensus.engine import Applied, MembershipAction, MembershipChange, Role
+from orch_consensus.datastore import Applied, MembershipAction, MembershipChange, Role
 from orch_consensus.errors import MembershipError, NotLeader, ProposalError, ProposalOutcomeUnknown
 from orch_etcd import coordinator, writer
 from orch_etcd.directory import read_spec, write_spec
@@ -53,8 +53,8 @@ async def test_an_answer_that_comes_after_another_leader_applies_nothing_twice(c
     writes = {b"late": propose(old, b"late")}
     await until(lambda: cluster.machines[2].commands)
     cluster.expire(1)
-    await until(lambda: cluster.engines[2].status().role is Role.LEADER)
-    await propose(cluster.engines[2], b"after")
+    await until(lambda: cluster.datastores[2].status().role is Role.LEADER)
+    await propose(cluster.datastores[2], b"after")
     cluster.heal()
     await check_outcomes(cluster, writes)
     assert await cluster.agree() == [b"late", b"after"]
@@ -96,7 +96,7 @@ async def test_a_write_that_arrives_after_an_election_is_refused(cluster: EtcdCl
     late = propose(old, b"late")
     await cluster.write_is_held(1)
     cluster.expire(1)
-    await until(lambda: cluster.engines[2].status().role is Role.LEADER)
+    await until(lambda: cluster.datastores[2].status().role is Role.LEADER)
     cluster.heal()
     with pytest.raises((NotLeader, ProposalOutcomeUnknown)):
         await late
@@ -215,7 +215,7 @@ async def test_a_record_that_is_written_before_the_watch_starts_is_not_missed(
 
     monkeypatch.setattr(type(leader._connection.client), "watch", start_late)
     await cluster.join(2)
-    await cluster.engines[2].read_barrier()
+    await cluster.datastores[2].read_barrier()
     await propose(leader, b"early")
     may_watch.set()
     await until(lambda: cluster.machines[2].commands)
@@ -229,7 +229,7 @@ async def test_a_record_that_is_written_before_the_watch_starts_is_not_missed(
 async def test_a_leader_that_is_cut_off_stops_leading_by_its_own_clock(cluster: EtcdCluster) -> None:
     """Leases: a leader that hears nothing steps down, and is replaced when its lease expires in etcd."""
     old = await cluster.grow(2)
-    await cluster.engines[2].stop()
+    await cluster.datastores[2].stop()
     await old.stop()
     cluster.configure(lease_s=1)
     await cluster.start(1)
@@ -239,7 +239,7 @@ async def test_a_leader_that_is_cut_off_stops_leading_by_its_own_clock(cluster: 
     cluster.hold_writes(1)
     cluster.configure(lease_s=120)
     await cluster.start(2)
-    await until(lambda: cluster.engines[1].status().role is Role.FOLLOWER)
+    await until(lambda: cluster.datastores[1].status().role is Role.FOLLOWER)
     await keep_writing(cluster, writes, 1)
     cluster.heal()
     await check_outcomes(cluster, writes)
@@ -308,7 +308,7 @@ async def test_a_leader_that_does_not_listen_yet_is_left_alone(cluster: EtcdClus
     leader = await cluster.grow(2)
     cluster.hold_writes(1)  # it could not object
     await asyncio.sleep(0.5)  # nothing is to happen
-    assert cluster.engines[2].status().leader_id == 1
+    assert cluster.datastores[2].status().leader_id == 1
     cluster.heal()
     connections: list[asyncio.StreamWriter] = []
     server = await asyncio.start_server(lambda _, connection: connections.append(connection), cluster.etcd.host, 0)
@@ -330,7 +330,7 @@ async def test_a_learner_that_is_made_the_leader_gives_way(cluster: EtcdCluster)
     async with cluster.direct() as state:
         view = await state.view()
         await state.elect(view, Leader(2, view.term + 1, view.alive[2]))
-    await until(lambda: cluster.engines[1].status().term > view.term + 1)
+    await until(lambda: cluster.datastores[1].status().term > view.term + 1)
     await propose(await cluster.leader(), b"next")
 
 
@@ -390,7 +390,7 @@ async def test_endpoints_change_during_a_measurement(cluster: EtcdCluster) -> No
 @pytest.mark.slow
 @running
 async def test_stopping_does_not_cancel_the_callers(cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python's gRPC: those who wait for etcd when the engine stops get an error, and are not cancelled."""
+    """Python's gRPC: those who wait for etcd when the datastore stops get an error, and are not cancelled."""
     monkeypatch.setattr(writer, "_FINISH_S", 0)
     leader = await cluster.grow(2)
     cluster.hold_writes(1)
@@ -467,7 +467,7 @@ async def test_managers_outlast_etcd(on_own: EtcdCluster) -> None:
     await write(await cluster.grow(2), numbered(10))
     for raft_id in (1, 2):
         write_spec(cluster.path(raft_id), cluster.access.spec)  # a proxy would accept connections
-    await cluster.engines[2].stop()
+    await cluster.datastores[2].stop()
     cluster.etcd.kill()
     status = (await cluster.start(2)).status()
     assert (status.role, status.applied_index) == (Role.FOLLOWER, 0)
@@ -476,4 +476,4 @@ async def test_managers_outlast_etcd(on_own: EtcdCluster) -> None:
     cluster.etcd.start()
     await propose(await cluster.leader(), b"next")
     assert await cluster.agree() == [*numbered(10), b"next"]
-    await until(lambda: not any(engine.status().problem for engine in cluster.engines.values()))
+    await until(lambda: not any(datastore.status().problem for datastore in cluster.datastores.values()))

@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("impatient")]
 @running
 async def test_forged_meta_keys_leave_no_trace(cluster: EtcdCluster) -> None:
     """The manager neither exits nor keeps a forged term, and continues once the change is undone."""
-    engine, keys = await cluster.grow(1), cluster.keys
-    await propose(engine, b"kept")
+    datastore, keys = await cluster.grow(1), cluster.keys
+    await propose(datastore, b"kept")
     for name, value in (
         (keys.term, b"%d" % (1 << 64)),
         (keys.term, b"-1"),
@@ -40,24 +40,24 @@ async def test_forged_meta_keys_leave_no_trace(cluster: EtcdCluster) -> None:
         await cluster.problem(1, f"{name.decode()}' in etcd is missing or was altered")
         await cluster.put({name: original})
         await cluster.leader()
-    await propose(engine, b"next")
+    await propose(datastore, b"next")
     assert await cluster.agree() == [b"kept", b"next"]
-    assert max(engine.status().term, read_member(cluster.path(1)).term) < 100
+    assert max(datastore.status().term, read_member(cluster.path(1)).term) < 100
 
 
 @running
 async def test_a_forged_leader_is_replaced(cluster: EtcdCluster) -> None:
     """A leader's key without a lease would never expire, and one with another term would put it into the log."""
-    engine, keys = await cluster.grow(1), cluster.keys
-    term = engine.status().term
+    datastore, keys = await cluster.grow(1), cluster.keys
+    term = datastore.status().term
     await cluster.put({keys.leader: b"7 %d" % term})
-    await until(lambda: engine.status().term > term)
+    await until(lambda: datastore.status().term > term)
     await cluster.leader()
-    term, lease = engine.status().term, f"--lease={engine._coordinator.lease.id:x}"
+    term, lease = datastore.status().term, f"--lease={datastore._coordinator.lease.id:x}"
     cluster.etcd.ctl("put", lease, keys.leader.decode(), f"1 {1 << 64}")
-    await until(lambda: engine.status().term > term)
+    await until(lambda: datastore.status().term > term)
     await propose(await cluster.leader(), b"next")
-    assert engine.status().term < 100
+    assert datastore.status().term < 100
 
 
 @running
@@ -71,13 +71,13 @@ async def test_a_flood_of_meta_keys_is_named(cluster: EtcdCluster, monkeypatch: 
 @running
 async def test_reads_continue_after_the_end_of_the_log_was_misstated(cluster: EtcdCluster) -> None:
     """After a restore of etcd, a genuine value from before it can name entries that never come."""
-    engine, keys = await cluster.grow(1), cluster.keys
+    datastore, keys = await cluster.grow(1), cluster.keys
     original = await cluster.read(keys.written)
-    await cluster.put({keys.written: keys.sign(keys.written, 1000, engine.status().term)})
+    await cluster.put({keys.written: keys.sign(keys.written, 1000, datastore.status().term)})
     with pytest.raises(ReadUnconfirmed):
-        await engine.read_barrier(timeout_s=0.3)
+        await datastore.read_barrier(timeout_s=0.3)
     await cluster.put(original)
-    await engine.read_barrier()
+    await datastore.read_barrier()
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""A leader that reaches etcd but not the other managers gives way, as it would with the embedded engine."""
+"""A leader that reaches etcd but not the other managers gives way, as it would with the embedded datastore."""
 
 import asyncio
 import socket
@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_consensus.engine import MembershipAction, MembershipChange
+from orch_consensus.datastore import MembershipAction, MembershipChange
 from orch_etcd import isolation
 from support.consensus.clusters import TIMEOUT_S, member, running
 from support.etcd.etcd_cluster import EtcdCluster

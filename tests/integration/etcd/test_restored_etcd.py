@@ -29,9 +29,9 @@ async def test_managers_continue_from_a_restored_etcd(on_own: EtcdCluster, *, ar
     if not are_running:
         await cluster.stop()
     cluster.etcd.restore(cluster.directory / "backup")
-    for engine in cluster.engines.values() if are_running else ():
+    for datastore in cluster.datastores.values() if are_running else ():
         with pytest.raises(LogRewound, match="etcd holds an older state than this manager"):
-            await engine.wait_stopped()
+            await datastore.wait_stopped()
     assert (await propose(await cluster.restart(), b"next")).term > term
     assert await cluster.agree() == [b"kept", b"next"]
 
@@ -44,13 +44,13 @@ async def test_a_manager_that_missed_the_restore_notices(on_own: EtcdCluster, co
     """The new log has reached or passed a manager's position, with or without a record that starts there."""
     cluster = on_own
     await back_up_and_continue(cluster)
-    await cluster.engines[1].stop()
+    await cluster.datastores[1].stop()
     cluster.cut(2)
     cluster.etcd.restore(cluster.directory / "backup")
     await cluster.start(1)
     await write(await cluster.leader(), numbered(count), at_once=at_once)
     cluster.heal()
     with pytest.raises(LogRewound):
-        await cluster.engines[2].wait_stopped()
+        await cluster.datastores[2].wait_stopped()
     await cluster.start(2)
     assert await cluster.agree() == [b"kept", *numbered(count)]

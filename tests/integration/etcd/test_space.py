@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_consensus.errors import DatastoreError, DatastoreFull, ProposalOutcomeUnknown
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError, ProposalOutcomeUnknown
 from orch_etcd.errors import QuotaExceeded
 from orch_etcd.keyspace import put
 from orch_etcd.shared_state import SharedState
@@ -55,7 +55,7 @@ async def test_the_largest_batch_fits_into_a_request(tmp_path: Path, etcd: EtcdS
         stack.push_async_callback(cluster.close)
         await write(await cluster.grow(1), commands, at_once=1024)
         assert cluster.recorders[1].batches == [1024]
-        with pytest.raises(DatastoreError, match="too large; set its --max-request-bytes"):
+        with pytest.raises(ExternalDatastoreError, match="too large; set its --max-request-bytes"):
             await cluster.put({b"/too-large": bytes(3 * MIB // 2)})
 
 
@@ -79,7 +79,7 @@ async def test_a_full_etcd_does_not_take_the_managers_with_it(on_own: EtcdCluste
     follow_advice(cluster.etcd)
     await propose(await cluster.leader(), b"next")
     assert await cluster.agree() == [*numbered(10), b"next"]
-    await until(lambda: not any(engine.status().problem for engine in cluster.engines.values()))
+    await until(lambda: not any(datastore.status().problem for datastore in cluster.datastores.values()))
 
 
 @running

@@ -5,7 +5,7 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_etcd.keyspace import put
 from support.consensus.clusters import propose, running
 from support.etcd.etcd_cluster import EtcdCluster
@@ -31,8 +31,8 @@ async def test_managers_stay_with_most_endpoints(on_own: EtcdCluster, *, has_old
         proxy = cluster.proxies[1][0]
         proxy.redirect(stray.endpoints[0])
         proxy.break_connections()
-        engine = cluster.engines[1]
-        await until(lambda: "another etcd cluster" in str(engine.status().datastore))
+        datastore = cluster.datastores[1]
+        await until(lambda: "another etcd cluster" in str(datastore.status().external))
         await propose(await cluster.leader(), b"third")
         await propose(await cluster.restart(), b"fourth")
         assert await cluster.agree() == [b"first", b"second", b"third", b"fourth"]
@@ -42,12 +42,12 @@ async def test_managers_stay_with_most_endpoints(on_own: EtcdCluster, *, has_old
 @running
 async def test_the_alarm_about_corruption_is_reported(on_own: EtcdCluster) -> None:
     """Reads still succeed, so an idle cluster would look healthy until its next write."""
-    engine = await on_own.grow(1)
+    datastore = await on_own.grow(1)
     async with on_own.direct() as state:
         channel: grpc.aio.Channel = state.client.endpoints[0].channel
         await channel.unary_unary("/etcdserverpb.Maintenance/Alarm")(b"\x08\x01\x10\x01\x18\x02")  # activate CORRUPT
-        await until(lambda: "etcdctl alarm disarm" in str(engine.status().datastore))
-        with pytest.raises(DatastoreError, match="corrupt; replace the member"):
+        await until(lambda: "etcdctl alarm disarm" in str(datastore.status().external))
+        with pytest.raises(ExternalDatastoreError, match="corrupt; replace the member"):
             await state.client.transact([], [put(b"key", b"")])
     on_own.etcd.ctl("alarm", "disarm")
     await propose(await on_own.leader(), b"next")
@@ -59,15 +59,15 @@ def test_a_member_that_was_forced_into_its_own_cluster_is_reported(tmp_path: Pat
 
     @running
     async def scenario(cluster: EtcdCluster) -> None:
-        engine = await cluster.grow(1)
+        datastore = await cluster.grow(1)
         etcd.split_off(0)
 
         def reported() -> list[bool]:
-            status = engine.status().datastore
+            status = datastore.status().external
             return ["--force-new-cluster" in each.problem for each in status.endpoints] if status else []
 
         await until(lambda: reported() == [True, False, False])
-        assert (status := engine.status().datastore)
+        assert (status := datastore.status().external)
         assert status.voters == 3
 
     with EtcdServer(tmp_path / "etcd", members=3) as etcd:

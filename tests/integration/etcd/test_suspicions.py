@@ -40,7 +40,7 @@ async def test_only_a_majority_replaces_a_stalled_leader_at_once(
     refuse_one()
     await until(lambda: len(results) >= 3)
     assert not any(results)
-    assert cluster.engines[2].status().term == term
+    assert cluster.datastores[2].status().term == term
     refuse_one()
     assert (await cluster.leader()).status().term == term + 1
 
@@ -55,7 +55,7 @@ async def test_a_sole_follower_replaces_a_silent_leader_before_its_lease_ends(
     await cluster.agree()  # the follower must know that it is a voter
     cluster.cut(1)
     refuse_one()
-    assert await cluster.leader() is cluster.engines[2]
+    assert await cluster.leader() is cluster.datastores[2]
 
 
 @running

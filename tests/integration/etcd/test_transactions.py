@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from orch_consensus.entries import Entry, EntryKind
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_etcd.provisioning import create_state, new_access
 from orch_etcd.records import Record, SnapshotManifest
@@ -147,7 +147,7 @@ async def test_of_two_simultaneous_creators_one_wins(cluster: EtcdCluster, monke
     await is_waiting.wait()
     await cluster.bootstrap()
     may_continue.set()
-    with pytest.raises(DatastoreError, match="another cluster has just taken the prefix"):
+    with pytest.raises(ExternalDatastoreError, match="another cluster has just taken the prefix"):
         await loser
     await check_access(cluster.access)
     assert not await cluster.read(cluster.keys.snapshots)

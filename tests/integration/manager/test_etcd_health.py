@@ -42,7 +42,7 @@ def test_managers_are_not_the_quorum(tmp_path: Path) -> None:
     async def scenario(etcd: EtcdServer) -> None:
         async with managers(tmp_path, 2, etcd.spec()) as cluster:
             first, second = cluster.nodes
-            healthy = (r"Engine: +etcd", r"etcd members: +3, 1 may be lost", r"Managers: +2, 1 may be lost")
+            healthy = (r"Datastore: +etcd", r"etcd members: +3, 1 may be lost", r"Managers: +2, 1 may be lost")
             result = await says(second, "cluster info", *healthy, r"Healthy, leader +3\.\S+ +\S+ms +\S+iB +\S+GiB")
             assert not result.err
             document = json.loads((await says(second, "cluster info --format json")).out)

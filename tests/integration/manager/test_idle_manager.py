@@ -21,7 +21,7 @@ from support.timers import Timers
 
 
 def test_a_lone_manager_does_not_poll(tmp_path: Path) -> None:
-    """With its real engine and servers, it has no timer under ten seconds, also after a call and a write."""
+    """With its real datastore and servers, it has no timer under ten seconds, also after a call and a write."""
     files = RealManager(tmp_path)
     files.identities.save(files.trust.identity)
     (tmp_path / "first").write_bytes(_initial_state(files.trust, files.address).SerializeToString())
@@ -42,7 +42,7 @@ def test_a_lone_manager_does_not_poll(tmp_path: Path) -> None:
             advertise_address=files.address,
             identity=IdentitySource(files.identities, print),
         )
-        manager = Manager(options, prepared.make_engine)
+        manager = Manager(options, prepared.make_datastore)
         running = asyncio.create_task(manager.run(stop))
         try:
             await until(lambda: running.done() or is_listening(files.socket))

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_etcd.directory import read_access, write_directory
-from orch_manager import engines
+from orch_manager import datastores
 from orch_proto import ca_pb2, raft_pb2
 from orch_proto import control_pb2 as control
 from orch_proto.ca_pb2_grpc import CAStub
@@ -103,7 +103,7 @@ def test_only_a_desired_manager_gets_the_sealing_key(tmp_path: Path, etcd: EtcdS
 
 @pytest.mark.slow
 def test_a_removed_manager_exits_with_the_status_that_prevents_a_restart(tmp_path: Path, etcd: EtcdServer) -> None:
-    """The engine's failure decides the exit status, although its leadership changes end first."""
+    """The datastore's failure decides the exit status, although its leadership changes end first."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 2, etcd.spec()) as cluster:
@@ -157,11 +157,11 @@ def test_the_state_is_erased_only_when_nobody_else_uses_it(tmp_path: Path, etcd:
         async with managers(tmp_path, 1, spec) as cluster:
             node = cluster.nodes[0]
             write_directory(tmp_path / "other", read_access(node.directory / "state"), raft_id=7)
-            with pytest.raises(DatastoreError, match="another manager is still using it"):
-                await engines.erase_state(tmp_path / "other")
+            with pytest.raises(ExternalDatastoreError, match="another manager is still using it"):
+                await datastores.erase_state(tmp_path / "other")
             await node.write("kept")
             await node.stop(signal.SIGKILL)
-            await engines.erase_state(node.directory / "state")
+            await datastores.erase_state(node.directory / "state")
         assert not etcd.ctl("get", "--prefix", spec.prefix)
 
     asyncio.run(scenario())

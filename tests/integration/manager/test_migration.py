@@ -120,7 +120,7 @@ def test_one_manager_there_and_back(tmp_path: Path, etcd: EtcdServer) -> None:
             await node.stop(signal.SIGKILL)
             shutil.rmtree(node.directory / "state")
             (tmp_path / "copy").rename(node.directory / "state")
-            with pytest.raises(AssertionError, match="has since moved to another engine"):
+            with pytest.raises(AssertionError, match="has since moved to another datastore"):
                 await node.start()
             assert await node.wait_for_exit() == 3
 
@@ -233,7 +233,7 @@ def test_new_settings_for_the_same_state(tmp_path: Path, etcd: EtcdServer) -> No
 @pytest.mark.parametrize("victim", ["leader", "follower", "all", "etcd", "client"])
 @pytest.mark.parametrize("direction", ["to-etcd", "to-embedded", "to-prefix"])
 def test_a_kill_at_each_step(tmp_path: Path, etcd: EtcdServer, direction: str, victim: str) -> None:
-    """All managers end up on the same engine with every acknowledged write, and repeating the command completes it."""
+    """All managers end up on the same datastore with every acknowledged write, and a retry completes the move."""
 
     async def interrupt(cluster: ManagerCluster, target: DatastoreSpec, event: str) -> None:
         leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""Stored events with real manager processes: failover, both engines, new managers and restores."""
+"""Stored events with real manager processes: failover, both datastores, new managers and restores."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def configs_and_gaps(node: ManagerNode) -> list[str]:
 
 
 def test_every_manager_gives_the_same_answer(tmp_path: Path) -> None:
-    """That includes one that joins after a snapshot, on either engine, and one that was killed as the leader."""
+    """That includes one that joins after a snapshot, on either datastore, and one that was killed as the leader."""
 
     async def scenario(etcd: EtcdServer) -> None:
         async with managers(tmp_path, 1) as cluster:

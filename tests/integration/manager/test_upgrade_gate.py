@@ -13,7 +13,7 @@ import pytest
 
 import orch
 from orch_agent.daemon import certificate_renewal
-from orch_consensus.engine import Observer
+from orch_consensus.datastore import Observer
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.startup import StartupOptions, prepare_state
 from orch_manager.store.schema import unwrap
@@ -51,7 +51,7 @@ async def upgraded_manager(directory: Path) -> AsyncIterator[tuple[RealManager, 
     (directory / "first").write_bytes(initial.SerializeToString())
     startup = StartupOptions(directory / "state", FIRST_MANAGER, str(files.address), directory / "first")
     prepared = await prepare_state(startup, None)
-    store = Store(lambda machine: prepared.make_engine(machine, Observer()))
+    store = Store(lambda machine: prepared.make_datastore(machine, Observer()))
     await store.start()
     for change in initial.changes:
         await store.update(partial(Transaction.create, item=unwrap(change.object)), reason="cluster init")
@@ -64,7 +64,7 @@ async def upgraded_manager(directory: Path) -> AsyncIterator[tuple[RealManager, 
         listen_address=files.address,
         identity=IdentitySource(files.identities, print),
     )
-    manager = Manager(options, prepared.make_engine)
+    manager = Manager(options, prepared.make_datastore)
     running = asyncio.create_task(manager.run(stop))
     try:
         while not running.done() and not is_listening(files.socket):

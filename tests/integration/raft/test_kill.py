@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member
-from orch_raft.driver import ReplicatedEngine
+from orch_consensus.datastore import Member
+from orch_raft.driver import EmbeddedDatastore
 from orch_raft.storage import bootstrap_cluster
 from support.paths import TESTS
 from support.raft.counting_machine import CountingMachine
@@ -66,7 +66,7 @@ def kill_after(directory: Path, run: int, delay_s: float) -> str:
 async def read_back(directory: Path) -> list[str]:
     """Returns the commands in the log."""
     machine = CountingMachine()
-    engine = ReplicatedEngine(directory, machine)
-    await engine.start()
-    await engine.stop()
+    datastore = EmbeddedDatastore(directory, machine)
+    await datastore.start()
+    await datastore.stop()
     return [command.decode() for command in machine.commands]

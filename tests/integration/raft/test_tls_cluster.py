@@ -7,12 +7,12 @@ from unittest.mock import Mock
 import grpc.aio
 import pytest
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange
+from orch_consensus.datastore import Member, MembershipAction, MembershipChange
 from orch_manager.members.channels import consensus_channels
 from orch_proto import raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.identity import Identity, IdentitySource
@@ -23,13 +23,13 @@ from support.rpc.servers import TestCluster, store_with
 
 pytestmark = pytest.mark.usefixtures("steady_leader")
 
-OPTIONS = EngineOptions(heartbeat_ms=50, election_ms=400, snapshot_every_entries=300, keep_entries=20)
+OPTIONS = RaftOptions(heartbeat_ms=50, election_ms=400, snapshot_every_entries=300, keep_entries=20)
 
 
 class Cluster:
     """Members by Raft ID. Node IDs are `node-<Raft ID>`."""
 
-    def __init__(self, directory: Path, options: EngineOptions = OPTIONS) -> None:
+    def __init__(self, directory: Path, options: RaftOptions = OPTIONS) -> None:
         self.options = options
         self.directory = directory
         self.authority = TestCluster()
@@ -53,7 +53,7 @@ class Cluster:
     async def grow(self, count: int) -> None:
         self.ports[1] = free_ports()
         bootstrap_cluster(self.directory / "raft-1", Member(1, "node-1", f"127.0.0.1:{self.ports[1]}"))
-        leader = (await self.start(1)).engine
+        leader = (await self.start(1)).datastore
         for raft_id in range(2, count + 1):
             prepare_joiner(self.directory / f"raft-{raft_id}", raft_id)
             joiner = await self.start(raft_id)
@@ -63,8 +63,8 @@ class Cluster:
             await leader.change_membership(MembershipChange(MembershipAction.PROMOTE, member), timeout_s=TIMEOUT_S)
 
     async def leader(self) -> TlsMember:
-        await until(lambda: any(m.engine._loop.is_ready_leader for m in self.members.values()), "there is a leader")
-        return next(member for member in self.members.values() if member.engine._loop.is_ready_leader)
+        await until(lambda: any(m.datastore._loop.is_ready_leader for m in self.members.values()), "there is a leader")
+        return next(member for member in self.members.values() if member.datastore._loop.is_ready_leader)
 
     async def agree(self) -> None:
         machines = list(self.machines.values())
@@ -83,20 +83,20 @@ def test_three_members_commit_over_tls(tmp_path: Path) -> None:
         cluster = Cluster(tmp_path)
         await cluster.grow(3)
         leader = await cluster.leader()
-        await asyncio.gather(*(leader.engine.propose(b"%d" % n, timeout_s=TIMEOUT_S) for n in range(500)))
+        await asyncio.gather(*(leader.datastore.propose(b"%d" % n, timeout_s=TIMEOUT_S) for n in range(500)))
         await cluster.agree()
         away = next(raft_id for raft_id, member in cluster.members.items() if member is not leader)
         await cluster.members[away].stop()
         for start in range(500, 3000, 250):
             numbers = range(start, start + 250)
             data = [b"%d" % number + bytes(b"x" * 1000) for number in numbers]
-            await asyncio.gather(*(leader.engine.propose(payload, timeout_s=TIMEOUT_S) for payload in data))
+            await asyncio.gather(*(leader.datastore.propose(payload, timeout_s=TIMEOUT_S) for payload in data))
         await cluster.start(away)
         await cluster.agree()
         assert cluster.machines[away].restored == 2, "its own at the start, then the leader's"
         for member in cluster.members.values():
-            applied = await leader.engine.propose(b"x", timeout_s=TIMEOUT_S)
-            assert await member.engine.read_barrier() >= applied.index
+            applied = await leader.datastore.propose(b"x", timeout_s=TIMEOUT_S)
+            assert await member.datastore.read_barrier() >= applied.index
         await cluster.stop()
 
     run(body)
@@ -109,13 +109,13 @@ def test_a_stopped_leader_is_replaced(tmp_path: Path) -> None:
         cluster = Cluster(tmp_path)
         await cluster.grow(3)
         old = await cluster.leader()
-        raft_id = old.engine.status().member_id
+        raft_id = old.datastore.status().member_id
         for number in range(20):
-            await old.engine.propose(b"%d" % number, timeout_s=TIMEOUT_S)
+            await old.datastore.propose(b"%d" % number, timeout_s=TIMEOUT_S)
         await old.stop()
         del cluster.members[raft_id]
         new = await cluster.leader()
-        await new.engine.propose(b"after", timeout_s=TIMEOUT_S)
+        await new.datastore.propose(b"after", timeout_s=TIMEOUT_S)
         await cluster.start(raft_id)
         await cluster.agree()
         assert cluster.machines[raft_id].commands == [*(b"%d" % number for number in range(20)), b"after"]
@@ -137,12 +137,12 @@ def test_a_leader_that_exits_is_replaced_without_a_timeout(tmp_path: Path, monke
     monkeypatch.setattr(asyncio, "open_connection", record)
 
     async def body() -> None:
-        cluster = Cluster(tmp_path, EngineOptions(election_ms=600_000))
+        cluster = Cluster(tmp_path, RaftOptions(election_ms=600_000))
         await cluster.grow(3)
         for _ in range(3):
             old = await cluster.leader()
-            raft_id = old.engine.status().member_id
-            await old.engine.propose(b"before", timeout_s=TIMEOUT_S)
+            raft_id = old.datastore.status().member_id
+            await old.datastore.propose(b"before", timeout_s=TIMEOUT_S)
             await cluster.agree()
             await until(lambda: watched.count(cluster.ports[raft_id]) >= 2, "both followers watch")  # noqa: B023
             watched.clear()
@@ -171,7 +171,7 @@ def test_impersonation_is_denied(tmp_path: Path) -> None:
                         if (code := await method(iter([message])).code()) is not grpc.StatusCode.INTERNAL:
                             break
                     assert code is grpc.StatusCode.PERMISSION_DENIED
-        assert cluster.members[1].engine.status().term < 99
+        assert cluster.members[1].datastore.status().term < 99
         await cluster.stop()
 
     run(body)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orch_consensus.errors import DatastoreError, DatastoreFull
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError
 from orch_manager.errors import translate_errors
 from orch_proto.dispatcher_pb2 import AgentMessage, Heartbeat, ManagerMessage, SessionOpen, TaskStatusUpdate
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, Task
@@ -21,11 +21,11 @@ from support.simulation.virtual_time import run
 pytestmark = pytest.mark.slow
 
 FULL = DatastoreFull("etcd at https://10.0.0.1:2379 is full", "defragment it")
-AWAY = DatastoreError("etcd at https://10.0.0.1:2379 does not answer", "start it")
+AWAY = ExternalDatastoreError("etcd at https://10.0.0.1:2379 does not answer", "start it")
 
 
 @pytest.mark.parametrize("problem", [FULL, AWAY], ids=["full", "away"])
-def test_leader_waits_for_its_datastore(problem: DatastoreError) -> None:
+def test_leader_waits_for_its_datastore(problem: ExternalDatastoreError) -> None:
     """With work to do for every loop, nothing crashes or spins, and the work is done once writes succeed."""
 
     async def scenario() -> None:
@@ -33,19 +33,19 @@ def test_leader_waits_for_its_datastore(problem: DatastoreError) -> None:
         await cluster.start()
         await cluster.apply(stack(service("web", 6)))
         await cluster.converge()
-        engine = cluster.engine
-        assert engine is not None
+        datastore = cluster.datastore
+        assert datastore is not None
         running = [set(agent.running()) for agent in cluster.agents]
         await cluster.scale("shop_web", 9)
-        engine.problem = problem
+        datastore.problem = problem
         cluster.agents[2].connected = False
         with pytest.raises(OrchError, match=f"{problem.reason}; nothing was changed; {problem.advice}"):
             await cluster.scale("shop_web", 1)
         await asyncio.sleep(100)
-        assert engine.refused_writes < 200
+        assert datastore.refused_writes < 200
         assert [set(agent.running()) for agent in cluster.agents] == running
         assert await cluster.store.read_barrier()
-        engine.problem = None
+        datastore.problem = None
         await asyncio.sleep(10)
         states = [cluster.store.get(Node, agent.node_id).status.state for agent in cluster.agents]  # type: ignore[union-attr]
         assert states == [NODE_STATE_READY, NODE_STATE_READY, NODE_STATE_DOWN]
@@ -87,11 +87,11 @@ def test_session_outlasts_a_full_datastore() -> None:
         await cluster.start()
         await cluster.apply(stack(service("web", 1)))
         await cluster.converge()
-        (task,), (agent,), engine = cluster.store.all(Task), cluster.agents, cluster.engine
-        assert engine is not None
+        (task,), (agent,), datastore = cluster.store.all(Task), cluster.agents, cluster.datastore
+        assert datastore is not None
         agent.connected = False
         await asyncio.sleep(1)
-        engine.problem = FULL
+        datastore.problem = FULL
 
         stream, report = _Stream(), AgentMessage()
         opening = SessionOpen(node_id=agent.node_id, description=agent.description)
@@ -105,9 +105,9 @@ def test_session_outlasts_a_full_datastore() -> None:
         assert not session.done()
         assert stream.last("heartbeat").cannot_write
         assert stream.last("status_ack") is None
-        assert engine.refused_writes < 100
+        assert datastore.refused_writes < 100
 
-        engine.problem = None
+        datastore.problem = None
         await stream.beat(2)
         assert not stream.last("heartbeat").cannot_write
         assert stream.last("status_ack") is not None
@@ -124,7 +124,9 @@ def test_session_outlasts_a_full_datastore() -> None:
 
 @pytest.mark.parametrize(("problem", "kind"), [(FULL, ResourceExhausted), (AWAY, Unavailable)], ids=["full", "away"])
 @pytest.mark.parametrize("role", UserRole)
-def test_only_administrators_learn_addresses(problem: DatastoreError, kind: type[OrchError], role: UserRole) -> None:
+def test_only_administrators_learn_addresses(
+    problem: ExternalDatastoreError, kind: type[OrchError], role: UserRole
+) -> None:
     """Every user learns that etcd is the cause and that nothing was changed."""
 
     async def scenario() -> None:

@@ -35,8 +35,8 @@ async def storm(seed: int) -> None:
         with suppress(OrchError, StoreError, ProposalError):
             await random_event(cluster, rng)
     cluster.lost_outcomes = 0.0
-    assert cluster.engine is not None
-    cluster.engine.lost_outcomes = 0.0
+    assert cluster.datastore is not None
+    cluster.datastore.lost_outcomes = 0.0
     cluster.behaviour.fail_starting = cluster.behaviour.crash_each_s = 0.0
     for agent in cluster.agents:
         agent.connected = True

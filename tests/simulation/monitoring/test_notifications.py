@@ -105,11 +105,11 @@ def test_a_full_datastore_stops_the_heartbeats_but_no_message() -> None:
             await asyncio.sleep(170)
             await outside.power(on=False, for_s=30)
             assert len(outside.types(BAD)) == 4
-            assert outside.cluster.engine is not None
-            outside.cluster.engine.problem = DatastoreFull("etcd is full", "")
+            assert outside.cluster.datastore is not None
+            outside.cluster.datastore.problem = DatastoreFull("etcd is full", "")
             await asyncio.sleep(150)
             assert (outside.types(), len(outside.types(BAD))) == (["failure"], 4)
-            outside.cluster.engine.problem = None
+            outside.cluster.datastore.problem = None
             await asyncio.sleep(10)
             await outside.change_leader()
             await asyncio.sleep(100)

@@ -215,13 +215,13 @@ async def test_an_own_certificate_is_copied_and_goes_with_its_route(world: World
 @simulated()
 async def test_a_full_datastore_causes_no_order_and_loses_no_certificate(world: World) -> None:
     await world.deploy(routed(HOST), wait_s=1)
-    engine = world.cluster.engine
-    assert engine is not None
+    datastore = world.cluster.datastore
+    assert datastore is not None
     for skipped_s, orders in ((0, 1), (61 * DAY_S, 2)):
-        engine.problem = DatastoreFull("etcd is full", "")
+        datastore.problem = DatastoreFull("etcd is full", "")
         await world.skip(skipped_s)
         assert len(world.orders) == 1
-        engine.problem = None
+        datastore.problem = None
         await asyncio.sleep(10)
         assert (len(world.orders), world.status().source) == (orders, CERTIFICATE_SOURCE_ACME)
 

@@ -28,7 +28,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_TASK, TASK_STATE_FAILED, TaskState
 from support.simulation.client_harness import _Control
 from support.simulation.costs import assert_no_growth, lines_run
 from support.simulation.filled_store import REPLICAS, fill, id_of
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import run
 
 WEB = id_of("team0_web0")
@@ -39,7 +39,7 @@ async def filled(nodes: int) -> AsyncIterator[tuple[Store, Any]]:
     """Yields the store of a manager without control loops, and a client of it."""
     nowhere = Path("/nonexistent")
     options = ManagerOptions(run_dir=nowhere, audit_dir=nowhere, node_id="node0", version="", state_dir=nowhere)
-    manager = Manager(options, lambda machine, _: MemoryEngine(SharedLog(), machine, random.Random(1)))
+    manager = Manager(options, lambda machine, _: MemoryDatastore(SharedLog(), machine, random.Random(1)))
     await manager.store.start()
     try:
         await fill(manager.store, nodes)

@@ -23,7 +23,7 @@ from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Node, NodeDescription
 from orch_rpc.connection_limits import Connection, excess
 from support.simulation.costs import assert_no_growth, lines_run
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import LoopClock, run
 
 
@@ -159,7 +159,7 @@ def test_all_nodes_may_connect_at_once_from_one_address() -> None:
 @asynccontextmanager
 async def leading(count: int) -> AsyncIterator[SessionRegistry]:
     """Yields the registry of a leader whose nodes have all attached."""
-    store = Store(lambda machine: MemoryEngine(SharedLog(), machine, random.Random(1)))
+    store = Store(lambda machine: MemoryDatastore(SharedLog(), machine, random.Random(1)))
     await store.start()
     await store.update(lambda tx: [tx.create(Node(id=name)) for name in names(count)], reason="test")
     registry = SessionRegistry(store, clock=LoopClock(asyncio.get_running_loop()), ids=IdSource())

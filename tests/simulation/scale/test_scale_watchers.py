@@ -19,11 +19,11 @@ from orch_proto.objects_pb2 import Service, Task
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.costs import assert_no_growth, lines_run
 from support.simulation.virtual_time import run
-from support.store.objects import no_engine, write
+from support.store.objects import no_datastore, write
 
 
 def look_after_a_failure(other_tasks: int) -> Counter[str]:
-    store = Store(no_engine)
+    store = Store(no_datastore)
 
     def deploy(transaction: Transaction) -> None:
         for name, replicas in (("web", 2), ("other", other_tasks)):

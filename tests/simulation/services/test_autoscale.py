@@ -396,8 +396,8 @@ def test_faults_cause_no_wrong_count(seed: int) -> None:
                 # Requests that have moved to another node count twice until the leader gives up the first one.
                 assert after <= math.ceil(1.5 * highest)
                 assert after >= min(before, math.floor(min(loads[-CALM_S:])))
-        assert cluster.engine is not None
-        cluster.engine.lost_outcomes = cluster.behaviour.crash_each_s = 0
+        assert cluster.datastore is not None
+        cluster.datastore.lost_outcomes = cluster.behaviour.crash_each_s = 0
         for agent in cluster.agents:
             agent.connected = True
         await set_drained(cluster, drained=False)

@@ -118,8 +118,8 @@ def test_a_request_that_races_with_the_write_wakes_the_service() -> None:
     """The request arrives after the decision and before the commit, and is not repeated."""
 
     async def scenario(cluster: Routed) -> None:
-        assert cluster.engine is not None
-        propose, raced = cluster.engine.propose, []
+        assert cluster.datastore is not None
+        propose, raced = cluster.datastore.propose, []
 
         async def racing(*arguments: object, **options: object) -> object:
             if not raced:
@@ -129,7 +129,7 @@ def test_a_request_that_races_with_the_write_wakes_the_service() -> None:
 
         await asyncio.sleep(10)
         old = set(cluster.running())
-        cluster.engine.propose = racing  # type: ignore[assignment,method-assign]  # the only hook between the two
+        cluster.datastore.propose = racing  # type: ignore[assignment,method-assign]  # the only hook between the two
         await asyncio.sleep(ASLEEP_S - 10)
         assert len(cluster.running()) == 3
         assert old.isdisjoint(cluster.running())

@@ -145,9 +145,9 @@ async def live_through(seed: int, start: str, days: int) -> None:
         elif fault < 0.75:
             await loops.lose_nodes(rng.uniform(1, 5 * HOUR_S))
         elif fault < 0.85:
-            loops.engine.lost_outcomes = 0.5
+            loops.datastore.lost_outcomes = 0.5
         await asyncio.sleep(60)
-        loops.engine.lost_outcomes = 0.0
+        loops.datastore.lost_outcomes = 0.0
     last_ms = loops.clock.unix_ms()
     await loops.end()
     for cron in crons:

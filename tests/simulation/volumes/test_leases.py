@@ -14,8 +14,8 @@ from unittest.mock import patch
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_consensus.engine import Member
-from orch_consensus.errors import ConsensusError, DatastoreError
+from orch_consensus.datastore import Member
+from orch_consensus.errors import ConsensusError, ExternalDatastoreError
 from orch_manager.standbys.groups import StandbyGroup, group_of
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, new_copy
 from orch_manager.store.tables import StoreReader
@@ -86,10 +86,10 @@ async def test_a_new_leader_counts_from_its_election(harness: LeaseHarness) -> N
 @simulated
 async def test_a_leader_without_a_quorum_renews_nothing(harness: LeaseHarness) -> None:
     """The next renewal resumes the service. Health checks do not count the time between."""
-    harness.engine.has_quorum = False
+    harness.datastore.has_quorum = False
     await asyncio.sleep(65)
     assert not harness.answers()
-    harness.engine.has_quorum = True
+    harness.datastore.has_quorum = True
     await asyncio.sleep(2)
     tracker = harness.controllers[0].tracker
     assert (harness.answers(), tracker.status.notice) == (True, "")
@@ -199,10 +199,10 @@ async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(harness: Lea
     """A migration may take minutes, and may never get to end its pause."""
     pause = harness.leases.paused("cannot migrate")
     await pause.__aenter__()
-    harness.engine.has_quorum = False
+    harness.datastore.has_quorum = False
     await asyncio.sleep(300)
     assert (harness.fences["first"], harness.copy.is_leased) == (math.inf, False)
-    harness.engine.has_quorum = True
+    harness.datastore.has_quorum = True
     harness.elect()
     harness.connect()
     await asyncio.sleep(3)
@@ -214,9 +214,9 @@ async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(harness: Lea
 async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back(harness: LeaseHarness) -> None:
     """One manager is down, and the leader's daemon is stopped. It hands over just before the quorum goes with it."""
     async with harness.leases.paused("cannot stop"):
-        status = harness.engine.status
+        status = harness.datastore.status
         others = (Member(98, STANDBY, ""), Member(99, "node2", ""))
-        harness.engine.status = lambda: replace(status(), members=(*status().members, *others))  # type: ignore[method-assign]
+        harness.datastore.status = lambda: replace(status(), members=(*status().members, *others))  # type: ignore[method-assign]
         harness.elect()
     harness.connect()
     await asyncio.sleep(60)  # the exit is slow
@@ -243,7 +243,7 @@ async def test_a_pause_waits_for_a_node_that_has_yet_to_find_the_new_leader(harn
 @simulated
 async def test_a_datastore_that_cannot_write_keeps_the_leases(harness: LeaseHarness) -> None:
     """A fence is not lifted while its record says that it exists, so a pause is refused."""
-    harness.engine.problem = DatastoreError("etcd is full", "free some space")
+    harness.datastore.problem = ExternalDatastoreError("etcd is full", "free some space")
     with pytest.raises(Unavailable, match="node0 did not confirm"):
         async with harness.leases.paused("cannot migrate"):
             pass
@@ -313,7 +313,7 @@ async def disturb(harness: LeaseHarness) -> None:
 
     def set_link() -> None:
         harness.delay_s = harness.rng.choice((0.01, 0.01, 2, 40))
-        harness.engine.has_quorum = harness.rng.random() < 0.8
+        harness.datastore.has_quorum = harness.rng.random() < 0.8
 
     steps = [
         harness.cut,
@@ -341,7 +341,7 @@ def test_no_order_of_faults_lets_both_sides_answer(tmp_path: Path, seeds: range)
         (tmp_path / str(seed)).mkdir()
         async with leased(tmp_path / str(seed), seed) as harness:
             await harness.set_policy(10**9)
-            harness.engine.lost_outcomes = 0.3
+            harness.datastore.lost_outcomes = 0.3
             for _ in range(40):
                 await disturb(harness)
                 await asyncio.sleep(harness.rng.choice((0, 0.005, 0.015, 0.03, 1, 6, 74, 80)))

@@ -208,7 +208,7 @@ class FakeControl(ControlServicer):
             node_id="node1",
             nodes_by_state={"ready": 1},
             cluster=Cluster(id="cluster1"),
-            engine="embedded",
+            datastore_type="embedded",
         )
 
     async def CallNodes(self, request: Any, context: Any) -> Any:

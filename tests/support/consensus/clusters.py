@@ -1,4 +1,4 @@
-"""What tests need of a cluster of engines, whichever engine it is."""
+"""What tests need of a cluster of datastores, whichever datastore it is."""
 
 import asyncio
 import functools
@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
-from orch_consensus.engine import (
+from orch_consensus.datastore import (
     Applied,
-    ConsensusEngine,
+    Datastore,
     Member,
     MembershipAction,
     MembershipChange,
@@ -20,18 +20,18 @@ from orch_consensus.engine import (
 from orch_consensus.errors import ProposalError, ProposalOutcomeUnknown
 from support.polling import until
 from support.raft.counting_machine import CountingMachine
-from support.raft.engine_harness import Recorder
+from support.raft.datastore_harness import Recorder
 
 TIMEOUT_S = 20.0
 
 
-class TimedEngine(ConsensusEngine, Protocol):
-    """An engine whose read barrier takes a timeout."""
+class TimedDatastore(Datastore, Protocol):
+    """A datastore whose read barrier takes a timeout."""
 
     async def read_barrier(self, *, timeout_s: float = ...) -> int: ...
 
 
-E = TypeVar("E", bound=TimedEngine)
+E = TypeVar("E", bound=TimedDatastore)
 P = ParamSpec("P")
 
 
@@ -45,25 +45,25 @@ def numbered(count: int) -> list[bytes]:
     return [b"%d" % number for number in range(count)]
 
 
-def propose(engine: ConsensusEngine, data: bytes) -> asyncio.Task[Applied]:
+def propose(datastore: Datastore, data: bytes) -> asyncio.Task[Applied]:
     """Starts a proposal."""
-    return asyncio.create_task(engine.propose(data, timeout_s=TIMEOUT_S))
+    return asyncio.create_task(datastore.propose(data, timeout_s=TIMEOUT_S))
 
 
-async def write(engine: ConsensusEngine, commands: Iterable[bytes], *, at_once: int = 50) -> Applied:
+async def write(datastore: Datastore, commands: Iterable[bytes], *, at_once: int = 50) -> Applied:
     """Proposes commands in order and returns the outcome of the last."""
     commands = list(commands)
     for start in range(0, len(commands), at_once):
-        outcomes = await asyncio.gather(*(propose(engine, data) for data in commands[start : start + at_once]))
+        outcomes = await asyncio.gather(*(propose(datastore, data) for data in commands[start : start + at_once]))
     return outcomes[-1]
 
 
-class EngineCluster(ABC, Generic[E]):
-    """Engines by Raft ID, each with its own directory. No timeout expires before `detect_failures_quickly`."""
+class DatastoreCluster(ABC, Generic[E]):
+    """Datastores by Raft ID, each with its own directory. No timeout expires before `detect_failures_quickly`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.engines: dict[int, E] = {}
+        self.datastores: dict[int, E] = {}
         self.machines: dict[int, CountingMachine] = {}
         self.recorders: dict[int, Recorder] = {}
         #: The members that cannot reach anything.
@@ -72,11 +72,11 @@ class EngineCluster(ABC, Generic[E]):
 
     @abstractmethod
     def configure(self, **options: Any) -> None:
-        """Sets options of the engines that are created from now on."""
+        """Sets options of the datastores that are created from now on."""
 
     @abstractmethod
     def detect_failures_quickly(self) -> None:
-        """Gives short timeouts to the engines that are created from now on."""
+        """Gives short timeouts to the datastores that are created from now on."""
 
     @abstractmethod
     async def bootstrap(self, **state: Any) -> None:
@@ -87,7 +87,7 @@ class EngineCluster(ABC, Generic[E]):
         """Prepares the directory of a new member."""
 
     @abstractmethod
-    def _new_engine(self, raft_id: int, observer: Observer, unlock_key: bytes | None) -> E: ...
+    def _new_datastore(self, raft_id: int, observer: Observer, unlock_key: bytes | None) -> E: ...
 
     @abstractmethod
     def cut(self, raft_id: int) -> None:
@@ -110,17 +110,19 @@ class EngineCluster(ABC, Generic[E]):
         return self.directory / f"member-{raft_id}"
 
     def create(self, raft_id: int, *, observer: Observer | None = None, unlock_key: bytes | None = None) -> E:
-        """Creates an engine with a new state machine for a member's directory."""
+        """Creates a datastore with a new state machine for a member's directory."""
         self.machines[raft_id], self.recorders[raft_id] = CountingMachine(), Recorder()
-        engine = self.engines[raft_id] = self._new_engine(raft_id, observer or self.recorders[raft_id], unlock_key)
-        self._created.append(engine)
-        return engine
+        datastore = self.datastores[raft_id] = self._new_datastore(
+            raft_id, observer or self.recorders[raft_id], unlock_key
+        )
+        self._created.append(datastore)
+        return datastore
 
     async def start(self, raft_id: int) -> E:
-        """Creates an engine and starts it."""
-        engine = self.create(raft_id)
-        await engine.start()
-        return engine
+        """Creates a datastore and starts it."""
+        datastore = self.create(raft_id)
+        await datastore.start()
+        return datastore
 
     async def grow(self, count: int) -> E:
         """Creates a cluster of `count` voters and returns its leader."""
@@ -148,7 +150,7 @@ class EngineCluster(ABC, Generic[E]):
         """Stops all members, starts them again and returns the leader."""
         self.detect_failures_quickly()
         await self.stop()
-        await asyncio.gather(*map(self.start, list(self.engines)))
+        await asyncio.gather(*map(self.start, list(self.datastores)))
         return await self.leader()
 
     async def leader(self) -> E:
@@ -156,9 +158,9 @@ class EngineCluster(ABC, Generic[E]):
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 leaders = [
-                    engine
-                    for raft_id, engine in self.engines.items()
-                    if raft_id not in self.isolated and engine.status().role is Role.LEADER
+                    datastore
+                    for raft_id, datastore in self.datastores.items()
+                    if raft_id not in self.isolated and datastore.status().role is Role.LEADER
                 ]
                 if len(leaders) == 1 and (await anext(leaders[0].leadership())).is_leader:
                     return leaders[0]
@@ -167,17 +169,17 @@ class EngineCluster(ABC, Generic[E]):
     async def agree(self, *raft_ids: int) -> list[bytes]:
         """Waits until the members have applied what the leader has, and returns the commands, which must be equal."""
         index = await (await self.leader()).read_barrier()
-        raft_ids = raft_ids or tuple(self.engines)
-        await until(lambda: all(self.engines[raft_id].status().applied_index >= index for raft_id in raft_ids))
+        raft_ids = raft_ids or tuple(self.datastores)
+        await until(lambda: all(self.datastores[raft_id].status().applied_index >= index for raft_id in raft_ids))
         first, *others = (self.machines[raft_id].commands for raft_id in raft_ids)
         assert all(commands == first for commands in others)
         return first
 
     async def stop(self) -> None:
-        """Stops all engines, the leader last, so that it does not hand over."""
+        """Stops all datastores, the leader last, so that it does not hand over."""
         self.heal()
         while self._created:
-            self._created.sort(key=lambda engine: engine.status().role is Role.LEADER)
+            self._created.sort(key=lambda datastore: datastore.status().role is Role.LEADER)
             await self._created.pop(0).stop()
 
     async def close(self) -> None:
@@ -185,10 +187,10 @@ class EngineCluster(ABC, Generic[E]):
         await self.stop()
 
 
-Cluster = EngineCluster[TimedEngine]
+Cluster = DatastoreCluster[TimedDatastore]
 
 
-async def check_outcomes(cluster: EngineCluster[Any], writes: Mapping[bytes, asyncio.Task[Applied]]) -> None:
+async def check_outcomes(cluster: DatastoreCluster[Any], writes: Mapping[bytes, asyncio.Task[Applied]]) -> None:
     """Checks that acknowledged writes were applied where they said, refused ones never, and none twice."""
     outcomes = await asyncio.gather(*writes.values(), return_exceptions=True)
     commands = await cluster.agree()
@@ -209,7 +211,7 @@ def running(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
         async def bounded() -> None:
             async with asyncio.timeout(100), AsyncExitStack() as stack:
                 for value in kwargs.values():
-                    if isinstance(value, EngineCluster):
+                    if isinstance(value, DatastoreCluster):
                         stack.push_async_callback(value.close)
                 await test(*args, **kwargs)
 

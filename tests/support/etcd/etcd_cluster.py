@@ -1,4 +1,4 @@
-"""A cluster of the etcd engine, in which each member reaches a real etcd through proxies of its own."""
+"""A cluster of the etcd datastore, in which each member reaches a real etcd through proxies of its own."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,29 +7,29 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from orch_consensus.engine import Observer
-from orch_consensus.errors import DatastoreError
+from orch_consensus.datastore import Observer
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.membership import Membership
 from orch_etcd import provisioning
 from orch_etcd.client import EtcdClient
+from orch_etcd.datastore import EtcdDatastore
 from orch_etcd.directory import write_directory
 from orch_etcd.endpoints import read_tls_files
-from orch_etcd.engine import EtcdEngine
 from orch_etcd.keyspace import Keyspace, end_of, put
 from orch_etcd.provisioning import create_state, new_access
 from orch_etcd.shared_state import SharedState
 from orch_etcd.writer import EtcdOptions
 from orch_model.datastore import checked_spec
 from orch_proto.datastore_pb2 import DatastoreAccess
-from support.consensus.clusters import EngineCluster, member
+from support.consensus.clusters import DatastoreCluster, member
 from support.etcd_server import EtcdServer, Proxy
 from support.polling import until
 
 QUOTA_BYTES = 4 << 20
 
 
-class EtcdCluster(EngineCluster[EtcdEngine]):
-    """See `EngineCluster`. Leases are long, so that a busy machine causes no election; `expire` ends one early."""
+class EtcdCluster(DatastoreCluster[EtcdDatastore]):
+    """See `DatastoreCluster`. Leases are long, so that a busy machine causes no election; `expire` ends one early."""
 
     def __init__(self, directory: Path, etcd: EtcdServer, prefix: str = "") -> None:
         super().__init__(directory)
@@ -60,8 +60,8 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
         access.spec.endpoints[:] = [proxy.url for proxy in self.proxies[raft_id]]
         write_directory(self.path(raft_id), access, raft_id)
 
-    def _new_engine(self, raft_id: int, observer: Observer, unlock_key: bytes | None) -> EtcdEngine:
-        return EtcdEngine(
+    def _new_datastore(self, raft_id: int, observer: Observer, unlock_key: bytes | None) -> EtcdDatastore:
+        return EtcdDatastore(
             self.path(raft_id), self.machines[raft_id], options=self.options, observer=observer, unlock_key=unlock_key
         )
 
@@ -78,7 +78,7 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
             proxy.hold(requests=not answers, answers=answers)
 
     async def write_is_held(self, raft_id: int) -> None:
-        proposals = self.engines[raft_id]._local.proposals
+        proposals = self.datastores[raft_id]._local.proposals
         await until(lambda: len(proposals) and not proposals.waiting)
         await until(lambda: any(any(proxy.held_bytes.values()) for proxy in self.proxies[raft_id]))
 
@@ -96,11 +96,11 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
 
     def expire(self, raft_id: int) -> None:
         """Ends a member's lease in etcd without its knowledge."""
-        self.etcd.ctl("lease", "revoke", f"{self.engines[raft_id]._coordinator.lease.id:x}")
+        self.etcd.ctl("lease", "revoke", f"{self.datastores[raft_id]._coordinator.lease.id:x}")
 
-    async def problem(self, raft_id: int, text: str) -> DatastoreError:
+    async def problem(self, raft_id: int, text: str) -> ExternalDatastoreError:
         """Waits until a member reports a problem that contains a text, and returns it."""
-        status = self.engines[raft_id].status
+        status = self.datastores[raft_id].status
         try:
             await until(lambda: text in str(status().problem))
         except TimeoutError:
@@ -125,12 +125,12 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
             return {item.key: item.value for item in (await state.client.get(prefix, end_of(prefix))).kvs}
 
     async def put(self, values: dict[bytes, bytes]) -> None:
-        """Writes keys behind the engines' backs."""
+        """Writes keys behind the datastores' backs."""
         async with self.direct() as state:
             await state.client.transact([], [put(key, value) for key, value in values.items()])
 
 
 async def check_access(access: DatastoreAccess) -> None:
-    """Raises `DatastoreError` unless the state can be read."""
+    """Raises `ExternalDatastoreError` unless the state can be read."""
     async with provisioning._connected(access) as state:
         await state.view()

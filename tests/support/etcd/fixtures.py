@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the etcd engine."""
+"""Fixtures for the tests of the etcd datastore."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +25,7 @@ def cluster(tmp_path: Path, etcd: EtcdServer) -> EtcdCluster:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the engine give up on etcd, try again and look at its files without the usual waits."""
+    """Makes the datastore give up on etcd, try again and look at its files without the usual waits."""
     monkeypatch.setattr(client, "_RETRY_FOR_S", 0.1)
     monkeypatch.setattr(coordinator, "_POLL_S", 0.1)
     monkeypatch.setattr(coordinator, "_RETRY_S", 0.05)

@@ -10,17 +10,17 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from orch_consensus.errors import ProposalError
-from orch_etcd.engine import EtcdEngine
+from orch_etcd.datastore import EtcdDatastore
 from orch_etcd.writer import EtcdOptions
 from support.raft.counting_machine import CountingMachine
 
 
 async def main(directory: Path) -> None:
-    engine = EtcdEngine(directory, CountingMachine(), options=EtcdOptions(lease_s=2))
-    await engine.start()
+    datastore = EtcdDatastore(directory, CountingMachine(), options=EtcdOptions(lease_s=2))
+    await datastore.start()
     for number in range(20_000):
         try:
-            await engine.propose(b"child %d" % number, timeout_s=20)
+            await datastore.propose(b"child %d" % number, timeout_s=20)
         except ProposalError as error:
             print(type(error).__name__, flush=True)
         else:

@@ -51,7 +51,7 @@ from support.fuzz.request_seeds import IMAGE_ID, WORKER
 from support.fuzz.stall_meter import not_counted
 from support.rpc import contract
 from support.rpc.servers import TestCluster
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import LoopClock
 
 _TRUST = create_trust("cluster1", "manager1")
@@ -134,7 +134,7 @@ class World:
         directory = Path(tempfile.gettempdir(), "no-such-directory")
         self.manager = Manager(
             ManagerOptions(run_dir=directory, audit_dir=directory, node_id="manager1", version="1"),
-            lambda machine, _: MemoryEngine(self.log, machine, random.Random(1)),
+            lambda machine, _: MemoryDatastore(self.log, machine, random.Random(1)),
             clock=clock,
             ids=IdSource(random.Random(len(self.log.entries))),
         )

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from orch_agent.daemon import certificate_renewal
 from orch_agent.daemon.bootstrap import FirstNodeTrust, create_trust
-from orch_consensus.engine import Member
-from orch_manager import engines
+from orch_consensus.datastore import Member
+from orch_manager import datastores
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.datastore_pb2 import DatastoreSpec
@@ -213,8 +213,8 @@ class ManagerCluster:
         bootstrap.write_bytes(changes.SerializeToString())
         first.startup_args = ["--bootstrap", bootstrap]
         if datastore is not None:
-            member = Member(engines.new_raft_id(), first.node_id, str(first.address))
-            await engines.create_state(first.directory / "state", member, CLUSTER_ID, datastore)
+            member = Member(datastores.new_raft_id(), first.node_id, str(first.address))
+            await datastores.create_state(first.directory / "state", member, CLUSTER_ID, datastore)
         self.nodes.append(first)
         await first.start()
         return first

@@ -1,4 +1,4 @@
-"""The etcd engine without each of the conditions of its transactions in turn."""
+"""The etcd datastore without each of the conditions of its transactions in turn."""
 
 from support.mutation.variants import Edit, Variant
 

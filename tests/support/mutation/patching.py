@@ -1,4 +1,4 @@
-"""Injects a bug into a copy of the consensus engines, and runs tests against the copy."""
+"""Injects a bug into a copy of the datastores, and runs tests against the copy."""
 
 import os
 import re

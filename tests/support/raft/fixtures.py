@@ -1,4 +1,4 @@
-"""Fixtures for the tests of running Raft engines."""
+"""Fixtures for the tests of running embedded datastores."""
 
 import pytest
 

@@ -10,12 +10,12 @@ from pathlib import Path
 # Python only adds the script's own directory to the path.
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from orch_support.cancellation import TaskGroup
 from support.raft.counting_machine import CountingMachine
 
-OPTIONS = EngineOptions(
+OPTIONS = RaftOptions(
     max_proposal_bytes=4096,
     max_batch_bytes=8192,
     max_batch_entries=64,
@@ -26,24 +26,24 @@ OPTIONS = EngineOptions(
 WRITERS = 16
 
 
-async def write(engine: ReplicatedEngine, run: str, writer: int) -> None:
+async def write(datastore: EmbeddedDatastore, run: str, writer: int) -> None:
     number = 0
     while True:
         command = f"{run}.{writer}.{number}"
-        await engine.propose(command.encode(), timeout_s=30)
+        await datastore.propose(command.encode(), timeout_s=30)
         sys.stdout.write(command + "\n")
         sys.stdout.flush()
         number += 1
 
 
 async def main(directory: Path, run: str) -> None:
-    engine = ReplicatedEngine(directory, CountingMachine(), options=OPTIONS)
-    await engine.start()
+    datastore = EmbeddedDatastore(directory, CountingMachine(), options=OPTIONS)
+    await datastore.start()
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     async with TaskGroup() as group:
         for writer in range(WRITERS):
-            group.create_task(write(engine, run, writer))
+            group.create_task(write(datastore, run, writer))
 
 
 if __name__ == "__main__":

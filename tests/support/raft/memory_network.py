@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_raft.core.messages import Message
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 
@@ -11,7 +11,7 @@ CHUNK_BYTES = 1000
 
 
 class MemoryNetwork:
-    """The connected engines and the isolated members."""
+    """The connected datastores and the isolated members."""
 
     def __init__(self) -> None:
         self.receivers: dict[int, Receiver] = {}

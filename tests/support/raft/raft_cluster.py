@@ -1,4 +1,4 @@
-"""A cluster of the embedded engine, with real disks and an in-memory network."""
+"""A cluster of the embedded datastore, with real disks and an in-memory network."""
 
 import random
 from collections import defaultdict
@@ -6,21 +6,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from orch_consensus.engine import Observer
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_consensus.datastore import Observer
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
-from support.consensus.clusters import EngineCluster, member
-from support.raft.engine_harness import HeldFiles
+from support.consensus.clusters import DatastoreCluster, member
+from support.raft.datastore_harness import HeldFiles
 from support.raft.memory_network import MemoryNetwork, MemoryTransport
 
 
-class RaftCluster(EngineCluster[ReplicatedEngine]):
-    """See `EngineCluster`."""
+class RaftCluster(DatastoreCluster[EmbeddedDatastore]):
+    """See `DatastoreCluster`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.options = EngineOptions(heartbeat_ms=20, election_ms=60_000)
+        self.options = RaftOptions(heartbeat_ms=20, election_ms=60_000)
         self._network = MemoryNetwork()
         self.isolated = self._network.cut
         self._files: defaultdict[int, HeldFiles] = defaultdict(HeldFiles)
@@ -37,8 +37,8 @@ class RaftCluster(EngineCluster[ReplicatedEngine]):
     def prepare_joiner(self, raft_id: int) -> None:
         prepare_joiner(self.path(raft_id), raft_id)
 
-    def _new_engine(self, raft_id: int, observer: Observer, unlock_key: bytes | None) -> ReplicatedEngine:
-        return ReplicatedEngine(
+    def _new_datastore(self, raft_id: int, observer: Observer, unlock_key: bytes | None) -> EmbeddedDatastore:
+        return EmbeddedDatastore(
             self.path(raft_id),
             self.machines[raft_id],
             transport=MemoryTransport(self._network),

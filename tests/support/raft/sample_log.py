@@ -7,13 +7,13 @@ from pathlib import Path
 
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.keys import Keyring
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log.durable import DurableLog
 from support.raft.simulated_disk import SimulatedDisk
 
 DIRECTORY = Path("/log")
 KEYS = Keyring.generate()
-OPTIONS = EngineOptions(max_proposal_bytes=2048, max_batch_bytes=4096, max_batch_entries=8, segment_bytes=12 * 1024)
+OPTIONS = RaftOptions(max_proposal_bytes=2048, max_batch_bytes=4096, max_batch_entries=8, segment_bytes=12 * 1024)
 
 
 def make_disk(power_loss_at: int | None = None, fail_at: int | None = None) -> SimulatedDisk:

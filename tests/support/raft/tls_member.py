@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from orch_consensus.engine import StateMachine
+from orch_consensus.datastore import StateMachine
 from orch_manager.members.channels import consensus_channels
 from orch_proto.raft_pb2_grpc import RaftServicer, add_RaftServicer_to_server
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc import servers, tls
@@ -27,7 +27,7 @@ class _ReplicationOnly(RaftService, RaftServicer):
 
 
 class TlsMember:
-    """An engine, its transport and its server."""
+    """A datastore, its transport and its server."""
 
     def __init__(
         self,
@@ -35,35 +35,35 @@ class TlsMember:
         source: IdentitySource,
         port: int,
         machine: StateMachine,
-        options: EngineOptions | None = None,
+        options: RaftOptions | None = None,
     ) -> None:
         self.address = f"127.0.0.1:{port}"
         self.source = source
         self.transport = GrpcTransport(consensus_channels(source), self.address)
-        self.engine = ReplicatedEngine(directory, machine, transport=self.transport, options=options)
+        self.datastore = EmbeddedDatastore(directory, machine, transport=self.transport, options=options)
         self._server = servers.new_server()
 
     async def start(self, *extra_servicers: Any) -> None:
-        service = _ReplicationOnly(self.engine, self.transport)  # type: ignore[abstract]
+        service = _ReplicationOnly(self.datastore, self.transport)  # type: ignore[abstract]
         add_RaftServicer_to_server(service, self._server)
         for add in extra_servicers:
             add(self._server)
         await servers.start_on_tls(
             self._server, parse_address(self.address), tls.mutual_server_credentials(self.source)
         )
-        await self.engine.start()
+        await self.datastore.start()
 
     async def stop(self) -> None:
-        await self.engine.stop()
+        await self.datastore.stop()
         await self._server.stop(None)
 
     async def exit(self) -> None:
         """Stops as a killed process does, without handing over the leadership."""
         await self.transport.close()
         await self._server.stop(None)
-        self.engine._loop.halt()
-        self.engine._loop.mark_stopped()
-        await self.engine.stop()
+        self.datastore._loop.halt()
+        self.datastore._loop.mark_stopped()
+        await self.datastore.stop()
 
 
 def run(body: Callable[[], Awaitable[None]]) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from orch_consensus.engine import StateMachine
+from orch_consensus.datastore import StateMachine
 from orch_manager.api.stacks.deploy import DeploymentPlanner
 from orch_manager.api.stacks.parts import Deployment
 from orch_manager.ca.rotation import CertificateRotation
@@ -34,7 +34,7 @@ from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Cluster, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, StackSpec
 from orch_support.cancellation import TaskGroup
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import LoopClock
 
 
@@ -52,13 +52,13 @@ class BareLoops:
 
     def __init__(self) -> None:
         self.clock, self.ids = LoopClock(asyncio.get_running_loop()), IdSource(random.Random(1))
-        self.store = Store(self._make_engine, clock_unix_ms=self.clock.unix_ms)
+        self.store = Store(self._make_datastore, clock_unix_ms=self.clock.unix_ms)
         #: Called with the duration of each step.
         self.on_step: Callable[[float], None] = lambda _seconds: None
 
-    def _make_engine(self, machine: StateMachine) -> MemoryEngine:
-        self.engine = MemoryEngine(SharedLog(), machine, random.Random(1))
-        return self.engine
+    def _make_datastore(self, machine: StateMachine) -> MemoryDatastore:
+        self.datastore = MemoryDatastore(SharedLog(), machine, random.Random(1))
+        return self.datastore
 
     async def lead(self, leader_for_ms: Callable[[], int] = lambda: 0) -> None:
         """Runs new control loops until cancelled."""

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from orch_consensus.engine import ConsensusEngine, Observer, StateMachine
+from orch_consensus.datastore import Datastore, Observer, StateMachine
 from orch_manager.clock import IdSource
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state import task_states
@@ -29,7 +29,7 @@ from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec, Team
 from support.simulation.agents import Behaviour, SimulatedAgent
 from support.simulation.invariants import Invariants
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import LoopClock
 
 MIB = 1024 * 1024
@@ -93,14 +93,14 @@ class SimulatedCluster:
             version="simulation",
             state_dir=self.state_dir,
         )
-        self.engine: MemoryEngine | None = None
+        self.datastore: MemoryDatastore | None = None
 
-        def make_engine(machine: StateMachine, _observer: Observer) -> ConsensusEngine:
-            self.engine = MemoryEngine(self.log, machine, self.rng, lost_outcomes=self.lost_outcomes)
-            return self.engine
+        def make_datastore(machine: StateMachine, _observer: Observer) -> Datastore:
+            self.datastore = MemoryDatastore(self.log, machine, self.rng, lost_outcomes=self.lost_outcomes)
+            return self.datastore
 
         self.manager = Manager(
-            options, make_engine, clock=LoopClock(loop), ids=IdSource(random.Random(self.rng.random()))
+            options, make_datastore, clock=LoopClock(loop), ids=IdSource(random.Random(self.rng.random()))
         )
         self.store = self.manager.store
         await self.store.start()
@@ -116,15 +116,15 @@ class SimulatedCluster:
         ]
 
     async def _bootstrap(self) -> None:
-        assert self.engine is not None
-        self.engine.lost_outcomes = 0.0
+        assert self.datastore is not None
+        self.datastore.lost_outcomes = 0.0
         items = [Object(cluster=Cluster(id="cluster"))]
         for agent in self.agents:
             node = Node(id=agent.node_id, role=NodeRole.NODE_ROLE_MANAGER)
             node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
             items.append(Object(node=node))
         await self.store.update(lambda tx: [tx.create(unwrap(item)) for item in items], reason="found")
-        self.engine.lost_outcomes = self.lost_outcomes
+        self.datastore.lost_outcomes = self.lost_outcomes
 
     async def stop(self) -> None:
         """Kills the manager and the agents' sessions. Its events are saved, and tasks keep running."""

@@ -21,7 +21,7 @@ from orch_proto.defaults import HEARTBEAT_PERIOD_MAX_MS
 from orch_proto.dispatcher_pb2 import ManagerMessage
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from support.simulation.filled_store import id_of
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import LoopClock
 
 
@@ -96,7 +96,7 @@ class Harness:
     """The leader and its nodes, by ID."""
 
     def __init__(self, nodes: int) -> None:
-        self.store = Store(lambda machine: MemoryEngine(SharedLog(), machine, random.Random(1)))
+        self.store = Store(lambda machine: MemoryDatastore(SharedLog(), machine, random.Random(1)))
         clock = LoopClock(asyncio.get_running_loop())
         self.registry = SessionRegistry(self.store, clock=clock, ids=IdSource(random.Random(1)))
         self.nodes = {node_id: Reader(self, node_id) for node_id in map(node_id_of, range(nodes))}

@@ -30,7 +30,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 from support.simulation.virtual_time import LoopClock
 
 VOLUME = "data"
@@ -41,7 +41,7 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-class QuorumEngine(MemoryEngine):
+class QuorumDatastore(MemoryDatastore):
     has_quorum = True
 
     async def read_barrier(self) -> int:
@@ -72,7 +72,7 @@ class LeaseHarness:
         self.rng = random.Random(seed)
         self.clock = LoopClock(asyncio.get_running_loop())
         self.log = SharedLog()
-        self.store = Store(self._make_engine, clock_unix_ms=self.clock.unix_ms)
+        self.store = Store(self._make_datastore, clock_unix_ms=self.clock.unix_ms)
         self.controllers = [new_controller("first")]
         #: Until when each task's packets pass. One that is not listed has no fence.
         self.fences: dict[str, float] = {}
@@ -86,9 +86,9 @@ class LeaseHarness:
         self._sessions: dict[str, AgentSession] = {}
         self._tasks: dict[str, asyncio.Task[Any]] = {}
 
-    def _make_engine(self, machine: Any) -> QuorumEngine:
-        self.engine = QuorumEngine(self.log, machine, self.rng)
-        return self.engine
+    def _make_datastore(self, machine: Any) -> QuorumDatastore:
+        self.datastore = QuorumDatastore(self.log, machine, self.rng)
+        return self.datastore
 
     # ---- the state -----------------------------------------------------------------------------------
 

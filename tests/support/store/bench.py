@@ -1,12 +1,12 @@
-"""A store with a real engine and log in a temporary directory."""
+"""A store with a real datastore and log in a temporary directory."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from orch_manager.store.store import Store
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from support.simulation.virtual_time import untimed_batches
 
 
@@ -28,15 +28,15 @@ class StoreBench:
         self.directory = directory
         self.clock = Clock()
 
-    def store(self, options: EngineOptions | None = None) -> Store:
+    def store(self, options: RaftOptions | None = None) -> Store:
         """Returns a store that has not been started."""
         return Store(
-            lambda machine: ReplicatedEngine(self.directory, machine, options=options),
+            lambda machine: EmbeddedDatastore(self.directory, machine, options=options),
             clock_unix_ms=self.clock,
             verify=True,
         )
 
-    def run(self, body: Callable[[Store], Awaitable[None]], options: EngineOptions | None = None) -> None:
+    def run(self, body: Callable[[Store], Awaitable[None]], options: RaftOptions | None = None) -> None:
         """Runs a coroutine with a started store, then checks that no object was modified in place."""
 
         async def started() -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from orch_consensus.engine import ConsensusEngine, StateMachine
+from orch_consensus.datastore import Datastore, StateMachine
 from orch_manager.store.changes import encode_entry
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
@@ -65,6 +65,6 @@ def write(store: Store, function: Callable[[Transaction], object]) -> int:
     return len(data)
 
 
-def no_engine(_machine: StateMachine) -> ConsensusEngine:
-    """Stands in for the engine of a store that only applies entries."""
+def no_datastore(_machine: StateMachine) -> Datastore:
+    """Stands in for the datastore of a store that only applies entries."""
     return None  # type: ignore[return-value]  # nothing is proposed

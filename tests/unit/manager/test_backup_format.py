@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_consensus.engine import Member, Observer
+from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import restore, write
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, LOST, STALE
@@ -22,7 +22,7 @@ from orch_proto.backups_pb2 import BackupSettings, BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service, Volume, VolumeCopy
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, open_storage
 from orch_rpc.backups import Backup, read_backup, write_part
 from orch_rpc.certificates import CertificateRole, is_issued_by, new_authority
@@ -99,7 +99,7 @@ def test_the_restored_manager_is_the_only_one_and_is_trusted(tmp_path: Path) -> 
     asyncio.run(write(restored, state_dir, "10.0.0.9:2377", DatastoreSpec(), overwrite=False))
     identity = restored.identity
     assert (identity.name, identity.role, identity.cluster_id) == ("two", CertificateRole.MANAGER, "cluster1")
-    storage, recovered = open_storage(state_dir, options=EngineOptions(), observer=Observer())
+    storage, recovered = open_storage(state_dir, options=RaftOptions(), observer=Observer())
     storage.close()
     assert [member.node_id for member in recovered.snapshot.membership.members] == ["two"]
     assert recovered.snapshot.index >= backup.header.index

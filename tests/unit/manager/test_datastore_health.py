@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 from prometheus_client import generate_latest
 
-from orch_consensus.engine import DatastoreStatus, EndpointStatus
-from orch_consensus.errors import DatastoreError, DatastoreFull
+from orch_consensus.datastore import EndpointStatus, ExternalDatastoreStatus
+from orch_consensus.errors import DatastoreFull, ExternalDatastoreError
 from orch_manager.api.datastore_health import describe
 from orch_manager.observability.metrics import ObjectCollector, StateCollector
 from orch_manager.state.census import Census
@@ -23,11 +23,11 @@ from support.simulation.virtual_time import run
 DAY_MS = 86_400_000
 UP = [EndpointStatus(f"https://etcd-{n}:2379", "", n, n == 1, "3.4.23", 0.002, 100, 50, 1000) for n in range(1, 6)]
 DOWN = [EndpointStatus(each.url, "does not answer", advice="check the URL") for each in UP]
-HEALTHY = DatastoreStatus("/orch/", tuple(UP[:3]), voters=3, certificate_expiry_unix_ms=30 * DAY_MS)
-AWAY = DatastoreError("etcd at https://etcd-1:2379 does not answer", "start it")
+HEALTHY = ExternalDatastoreStatus("/orch/", tuple(UP[:3]), voters=3, certificate_expiry_unix_ms=30 * DAY_MS)
+AWAY = ExternalDatastoreError("etcd at https://etcd-1:2379 does not answer", "start it")
 
 
-def with_third(endpoint: EndpointStatus) -> DatastoreStatus:
+def with_third(endpoint: EndpointStatus) -> ExternalDatastoreStatus:
     return replace(HEALTHY, endpoints=(*UP[:2], endpoint))
 
 
@@ -37,13 +37,13 @@ def with_third(endpoint: EndpointStatus) -> DatastoreStatus:
 )
 def test_tolerance_counts_the_members_that_answer(voters: int, up: int, down: int, tolerated: int) -> None:
     """Only members that have answered count. One that the managers have no URL of may be down."""
-    assert DatastoreStatus("/", (*UP[:up], *DOWN[up : up + down]), voters).failure_tolerance == tolerated
+    assert ExternalDatastoreStatus("/", (*UP[:up], *DOWN[up : up + down]), voters).failure_tolerance == tolerated
 
 
 def test_a_member_with_two_urls_counts_once() -> None:
     """A second name for the same member adds no tolerance."""
     same = [replace(each, member_id=7) for each in UP[:2]]
-    assert DatastoreStatus("/", (*same, replace(UP[2], member_id=8)), 3).failure_tolerance == 0
+    assert ExternalDatastoreStatus("/", (*same, replace(UP[2], member_id=8)), 3).failure_tolerance == 0
 
 
 @pytest.mark.parametrize(
@@ -60,30 +60,30 @@ def test_a_member_with_two_urls_counts_once() -> None:
         (replace(HEALTHY, endpoints=tuple(UP[:1]), voters=1), None, ["an etcd member.*run three members"]),
         (with_third(replace(UP[2], size_bytes=800)), None, []),
         (with_third(replace(UP[2], size_bytes=850)), None, ["85 % of its space.*defrag"]),
-        (replace(HEALTHY, file_problem=DatastoreError("no key", "copy it")), None, ["a restart: no key; copy"]),
+        (replace(HEALTHY, file_problem=ExternalDatastoreError("no key", "copy it")), None, ["a restart: no key; copy"]),
         (HEALTHY, DatastoreFull("full", ""), ["is full.*alarm disarm"]),
         (with_third(replace(UP[2], latency_s=0.3)), None, ["etcd-3:2379 took more than 100 ms"]),
         (with_third(replace(UP[2], url="http://etcd-3:2379")), None, ["plain http"]),
         (replace(HEALTHY, certificate_expiry_unix_ms=3 * DAY_MS), None, ["expires within 2 days"]),
         (replace(HEALTHY, certificate_expiry_unix_ms=1), None, ["has expired"]),
         (replace(HEALTHY, certificate_expiry_unix_ms=0), None, []),
-        (DatastoreStatus("/", (EndpointStatus(UP[0].url),)), None, ["does not report its size or quota"]),
+        (ExternalDatastoreStatus("/", (EndpointStatus(UP[0].url),)), None, ["does not report its size or quota"]),
     ],
 )
-def test_findings(status: DatastoreStatus, problem: DatastoreError | None, expected: list[str]) -> None:
+def test_findings(status: ExternalDatastoreStatus, problem: ExternalDatastoreError | None, expected: list[str]) -> None:
     """Each fault gives its findings with advice, and no others."""
     found = [f"{each.what}; {each.advice}" for each in describe(status, problem, DAY_MS).findings]
     assert len(found) == len(expected), found
     assert all(map(re.search, expected, found)), found
 
 
-async def on_etcd(datastore: DatastoreStatus, **changes: object) -> SimulatedCluster:
-    """Returns a stopped cluster whose engine reports this datastore."""
+async def on_etcd(external: ExternalDatastoreStatus, **changes: object) -> SimulatedCluster:
+    """Returns a stopped cluster whose datastore reports this status of etcd."""
     cluster = SimulatedCluster(1, nodes=1)
     await cluster.start()
     await cluster.finish()
-    status = replace(cluster.store.engine.status(), datastore=datastore, **changes)  # type: ignore[arg-type]
-    cluster.store.engine.status = lambda: status  # type: ignore[method-assign]
+    status = replace(cluster.store.datastore.status(), external=external, **changes)  # type: ignore[arg-type]
+    cluster.store.datastore.status = lambda: status  # type: ignore[method-assign]
     cluster.manager.leader._status = lambda: status
     return cluster
 
@@ -91,14 +91,14 @@ async def on_etcd(datastore: DatastoreStatus, **changes: object) -> SimulatedClu
 @pytest.mark.parametrize("role", UserRole)
 @pytest.mark.parametrize("leader_id", [1, None])
 def test_only_administrators_see_etcd(role: UserRole, leader_id: int | None) -> None:
-    """Other users learn the engine and that it is unusable, but no address, prefix or weakness."""
+    """Other users learn the datastore's type and that it is unusable, but no address, prefix or weakness."""
 
     async def scenario() -> None:
         plain = with_third(replace(DOWN[2], url="http://etcd-3:2379"))
         cluster = await on_etcd(plain, problem=AWAY, leader_id=leader_id)
         calling_as(Caller(CallerKind.USER, "ann", user_role=role), "Control/ClusterInfo")
         info = await cluster.manager.control.cluster.info(stale=False, all_managers=True)
-        assert info.engine == "etcd"
+        assert info.datastore_type == "etcd"
         assert any("etcd" in warning for warning in info.warnings)
         for secret in ("etcd-1", "etcd-3", "/orch/", "plain http", "3.4.23"):
             assert (secret in str(info)) is (role is UserRole.ADMIN), secret

@@ -1,3 +1,3 @@
-"""Fixtures for the tests of running Raft engines."""
+"""Fixtures for the tests of running embedded datastores."""
 
 from support.raft.fixtures import steady_leader  # noqa: F401 -- fixtures

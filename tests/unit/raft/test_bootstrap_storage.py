@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member, Observer
+from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, is_initialised, open_storage
 from support.raft.simulated_disk import PowerLossError, SimulatedDisk
 
@@ -33,7 +33,7 @@ def test_bootstrap_is_atomic() -> None:
                     bootstrap_cluster(DIRECTORY, MEMBER, files=after)
             else:
                 bootstrap_cluster(DIRECTORY, MEMBER, files=after)
-            storage, recovered = open_storage(DIRECTORY, files=after, options=EngineOptions(), observer=Observer())
+            storage, recovered = open_storage(DIRECTORY, files=after, options=RaftOptions(), observer=Observer())
             assert recovered.snapshot.membership.members == (MEMBER,)
             assert recovered.snapshot.index == 1
             assert recovered.state is None

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member, Observer
+from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import StateLocked
 from orch_consensus.key_file import create_key_file, read_key_file, write_key_file
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_locked, open_storage
 from support.raft.counting_machine import CountingMachine
 from support.raft.simulated_disk import PowerLossError, SimulatedDisk
@@ -37,35 +37,35 @@ def test_sealed_directory_needs_unlock_key(tmp_path: Path) -> None:
     async def body() -> None:
         directory = tmp_path / "raft"
         bootstrap_cluster(directory, MEMBER)
-        engine = ReplicatedEngine(directory, CountingMachine())
-        await engine.start()
-        await engine.propose(b"one", timeout_s=TIMEOUT_S)
+        datastore = EmbeddedDatastore(directory, CountingMachine())
+        await datastore.start()
+        await datastore.propose(b"one", timeout_s=TIMEOUT_S)
         plain = (directory / "data.key").read_text()
-        await engine.set_unlock_key(UNLOCK)
-        await engine.propose(b"two", timeout_s=TIMEOUT_S)
-        await engine.stop()
+        await datastore.set_unlock_key(UNLOCK)
+        await datastore.propose(b"two", timeout_s=TIMEOUT_S)
+        await datastore.stop()
         assert is_locked(directory)
         sealed = (directory / "data.key").read_text()
         assert plain.split()[1] not in sealed
         assert (directory / "data.key").stat().st_mode & 0o777 == 0o600
         for wrong, reason in ((None, "requires the unlock key"), (OTHER, "is incorrect")):
             with pytest.raises(StateLocked, match=reason):
-                await ReplicatedEngine(directory, CountingMachine(), unlock_key=wrong).start()
+                await EmbeddedDatastore(directory, CountingMachine(), unlock_key=wrong).start()
         with pytest.raises(StateLocked):
             check_unlock_key(directory, OTHER)
         check_unlock_key(directory, UNLOCK)
         machine = CountingMachine()
-        engine = ReplicatedEngine(directory, machine, unlock_key=UNLOCK)
-        await engine.start()
+        datastore = EmbeddedDatastore(directory, machine, unlock_key=UNLOCK)
+        await datastore.start()
         assert machine.commands == [b"one", b"two"]
-        await engine.set_unlock_key(OTHER)
-        await engine.stop()
+        await datastore.set_unlock_key(OTHER)
+        await datastore.stop()
         with pytest.raises(StateLocked):
-            await ReplicatedEngine(directory, CountingMachine(), unlock_key=UNLOCK).start()
-        engine = ReplicatedEngine(directory, CountingMachine(), unlock_key=OTHER)
-        await engine.start()
-        await engine.set_unlock_key(None)
-        await engine.stop()
+            await EmbeddedDatastore(directory, CountingMachine(), unlock_key=UNLOCK).start()
+        datastore = EmbeddedDatastore(directory, CountingMachine(), unlock_key=OTHER)
+        await datastore.start()
+        await datastore.set_unlock_key(None)
+        await datastore.stop()
         assert not is_locked(directory)
 
     run(body)
@@ -77,26 +77,26 @@ def test_rotation_retires_old_key(tmp_path: Path) -> None:
     async def body() -> None:
         directory = tmp_path / "raft"
         bootstrap_cluster(directory, MEMBER, unlock_key=UNLOCK)
-        engine = ReplicatedEngine(directory, CountingMachine(), unlock_key=UNLOCK)
-        await engine.start()
-        old = engine._opened()[0].keyring
+        datastore = EmbeddedDatastore(directory, CountingMachine(), unlock_key=UNLOCK)
+        await datastore.start()
+        old = datastore._opened()[0].keyring
         for number in range(50):
-            await engine.propose(b"%d" % number, timeout_s=TIMEOUT_S)
-        writes = [asyncio.create_task(engine.propose(b"more %d" % n, timeout_s=TIMEOUT_S)) for n in range(100)]
-        await engine.rotate_data_key()
+            await datastore.propose(b"%d" % number, timeout_s=TIMEOUT_S)
+        writes = [asyncio.create_task(datastore.propose(b"more %d" % n, timeout_s=TIMEOUT_S)) for n in range(100)]
+        await datastore.rotate_data_key()
         await asyncio.gather(*writes)
-        new = engine._opened()[0].keyring
+        new = datastore._opened()[0].keyring
         assert len(new.key_ids) == 1
         assert new.key_ids != old.key_ids
-        await engine.stop()
+        await datastore.stop()
         (old_id,) = old.key_ids
         for path in (*(directory / "log").iterdir(), *(directory / "snapshots").iterdir()):
             assert old_id not in path.read_bytes()
         machine = CountingMachine()
-        engine = ReplicatedEngine(directory, machine, unlock_key=UNLOCK)
-        await engine.start()
+        datastore = EmbeddedDatastore(directory, machine, unlock_key=UNLOCK)
+        await datastore.start()
         assert len(machine.commands) == 150
-        await engine.stop()
+        await datastore.stop()
 
     run(body)
 
@@ -107,28 +107,28 @@ def test_interrupted_rotation_resumes(tmp_path: Path) -> None:
     async def body() -> None:
         directory = tmp_path / "raft"
         bootstrap_cluster(directory, MEMBER)
-        engine = ReplicatedEngine(directory, CountingMachine())
-        await engine.start()
-        await engine.propose(b"one", timeout_s=TIMEOUT_S)
-        await engine.stop()
-        storage, _ = open_storage(directory, options=EngineOptions(), observer=Observer())
+        datastore = EmbeddedDatastore(directory, CountingMachine())
+        await datastore.start()
+        await datastore.propose(b"one", timeout_s=TIMEOUT_S)
+        await datastore.stop()
+        storage, _ = open_storage(directory, options=RaftOptions(), observer=Observer())
         storage.rotate_data_key()
         assert storage.has_old_keys
         storage.close()
         machine = CountingMachine()
-        engine = ReplicatedEngine(directory, machine)
-        await engine.start()
-        await engine.propose(b"two", timeout_s=TIMEOUT_S)
-        storage = engine._opened()[0]
+        datastore = EmbeddedDatastore(directory, machine)
+        await datastore.start()
+        await datastore.propose(b"two", timeout_s=TIMEOUT_S)
+        storage = datastore._opened()[0]
         async with asyncio.timeout(TIMEOUT_S):
             while storage.has_old_keys:  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.01)
-        await engine.stop()
+        await datastore.stop()
         machine = CountingMachine()
-        engine = ReplicatedEngine(directory, machine)
-        await engine.start()
+        datastore = EmbeddedDatastore(directory, machine)
+        await datastore.start()
         assert machine.commands == [b"one", b"two"]
-        await engine.stop()
+        await datastore.stop()
 
     run(body)
 

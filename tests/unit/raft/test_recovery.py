@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import EngineStatus, Member, MembershipAction, MembershipChange, Observer, Suffrage
+from orch_consensus.datastore import DatastoreStatus, Member, MembershipAction, MembershipChange, Observer, Suffrage
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import MembershipError, StateLocked
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from orch_raft.log.records import HardState
 from orch_raft.membership_encoding import encode_change
 from orch_raft.recovery import force_new_cluster
@@ -51,21 +51,21 @@ def prepare_member_of_three(directory: Path, *, unlock_key: bytes | None = None)
         entries.append(change(len(entries) + 2, MembershipAction.PROMOTE, member))
     entries.append(Entry(6, 2, EntryKind.COMMAND, b"acknowledged"))
     entries.append(Entry(7, 2, EntryKind.COMMAND, b"not committed"))
-    storage, _ = open_storage(directory, options=EngineOptions(), observer=Observer(), unlock_key=unlock_key)
+    storage, _ = open_storage(directory, options=RaftOptions(), observer=Observer(), unlock_key=unlock_key)
     storage.log.append(entries, HardState(2, 1, 6))
     storage.close()
 
 
-def serve(directory: Path, unlock_key: bytes | None = None) -> tuple[EngineStatus, list[bytes]]:
+def serve(directory: Path, unlock_key: bytes | None = None) -> tuple[DatastoreStatus, list[bytes]]:
     """Starts the member alone, writes once, and returns its status and applied commands."""
 
-    async def scenario() -> tuple[EngineStatus, list[bytes]]:
+    async def scenario() -> tuple[DatastoreStatus, list[bytes]]:
         journal = Journal()
-        engine = ReplicatedEngine(directory, journal, unlock_key=unlock_key)  # type: ignore[arg-type]
-        await engine.start()
-        await engine.propose(b"new", timeout_s=20)
-        status = engine.status()
-        await engine.stop()
+        datastore = EmbeddedDatastore(directory, journal, unlock_key=unlock_key)  # type: ignore[arg-type]
+        await datastore.start()
+        await datastore.propose(b"new", timeout_s=20)
+        status = datastore.status()
+        await datastore.stop()
         return status, journal.applied
 
     return asyncio.run(scenario())
@@ -93,7 +93,7 @@ def test_recovery_is_idempotent(tmp_path: Path) -> None:
 def test_surviving_learner_is_promoted(tmp_path: Path) -> None:
     """A surviving learner becomes the only voter."""
     prepare_member_of_three(tmp_path)
-    storage, _ = open_storage(tmp_path, options=EngineOptions(), observer=Observer())
+    storage, _ = open_storage(tmp_path, options=RaftOptions(), observer=Observer())
     storage.log.append([change(8, MembershipAction.DEMOTE, OWN)], HardState(2, 1, 8))
     storage.close()
     force_new_cluster(tmp_path)

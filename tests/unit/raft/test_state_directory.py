@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member, Observer
+from orch_consensus.datastore import Member, Observer
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import AlreadyInitialised, MemberFileCorrupt, NotInitialised, SnapshotCorrupt
 from orch_consensus.membership import Membership, SnapshotMeta
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.log.member_file import MemberFile, MemberPhase
 from orch_raft.log.records import HardState, ReceivedMark
 from orch_raft.storage import (
@@ -23,7 +23,7 @@ from orch_raft.storage import (
 from support.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 DIRECTORY = Path("/state/raft")
-OPTIONS = EngineOptions(
+OPTIONS = RaftOptions(
     max_proposal_bytes=2048,
     max_batch_bytes=4096,
     max_batch_entries=8,

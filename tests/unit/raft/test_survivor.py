@@ -1,4 +1,4 @@
-"""Disaster recovery with running engines: forcing a new cluster and restoring a backup."""
+"""Disaster recovery with running datastores: forcing a new cluster and restoring a backup."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.errors import DirectoryInUse, Removed
-from orch_raft.driver import ReplicatedEngine
+from orch_raft.driver import EmbeddedDatastore
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster
 from support.consensus.clusters import TIMEOUT_S
@@ -45,7 +45,7 @@ def test_survivor_forms_new_cluster(tmp_path: Path) -> None:
         await cluster.stop()
         removed = await asyncio.to_thread(force_new_cluster, cluster.path(2), options=cluster.options)
         assert {member.raft_id for member in removed} == {1, 3}
-        cluster.engines.clear()
+        cluster.datastores.clear()
         survivor = cluster.create(2)
         await survivor.start()
         assert cluster.machines[2].commands == [b"%d" % number for number in range(300)]
@@ -71,12 +71,12 @@ def test_bootstrap_from_backup(tmp_path: Path) -> None:
         bootstrap_cluster(directory, MEMBER, write_state=lambda stream: stream.write(b"one\ntwo\n"), index=700, term=12)
         for number in range(2):
             machine = CountingMachine()
-            engine = ReplicatedEngine(directory, machine)
-            await engine.start()
+            datastore = EmbeddedDatastore(directory, machine)
+            await datastore.start()
             assert machine.commands[:2] == [b"one", b"two"]
-            applied = await engine.propose(b"%d" % number, timeout_s=TIMEOUT_S)
+            applied = await datastore.propose(b"%d" % number, timeout_s=TIMEOUT_S)
             assert applied.index > 700
             assert applied.term > 12
-            await engine.stop()
+            await datastore.stop()
 
     run(body)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from orch_raft.watchdog import Load, LoopWatchdog
 
-_OPTIONS = EngineOptions()
+_OPTIONS = RaftOptions()
 _TICK_S = _OPTIONS.tick_s
 _STALL_S = _OPTIONS.election_ms / 2000
 

@@ -147,14 +147,14 @@ def _info_lines(info: ClusterInfoResponse) -> list[tuple[str, str]]:
     lines = [("Version", info.version), ("This manager", info.node_id), ("Leader", _leader(info))]
     if info.HasField("datastore"):
         lines += [
-            ("Engine", f"etcd, prefix {info.datastore.prefix}"),
+            ("Datastore", f"etcd, prefix {info.datastore.prefix}"),
             ("etcd members", members_summary(info.datastore)),
         ]
     else:
-        lines.append(("Engine", info.engine))
+        lines.append(("Datastore", info.datastore_type))
     if not info.cluster.id:
         return [("Cluster", "unknown: this manager has not read the state yet"), *lines]
-    if info.engine != "etcd":
+    if info.datastore_type != "etcd":
         lines.append(("Raft", f"term {info.raft_term}, index {info.raft_index}"))
     return [
         ("Cluster", info.cluster.id),
@@ -226,7 +226,7 @@ def _managers(info: ClusterInfoResponse) -> str:
         text += f" ({unreachable} cannot be reached)"
     missing = info.managers_needed - (len(voters) - unreachable)
     if voters and missing > 0:
-        quorum = "" if info.engine == "etcd" else "no quorum: "  # on etcd, managers form no quorum of their own
+        quorum = "" if info.datastore_type == "etcd" else "no quorum: "  # on etcd, managers form no quorum of their own
         return f"{text}, {quorum}{missing} more must return"
     if info.no_leader_for_ms:
         return f"{text}, no leader elected"

@@ -28,7 +28,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         response = await cluster.cluster.migrate(target)
     etcd = f"etcd at {','.join(response.endpoints)} (prefix {response.prefix})"
-    print(_OUTCOMES[response.outcome].format(etcd if response.endpoints else "the embedded engine"))
+    print(_OUTCOMES[response.outcome].format(etcd if response.endpoints else "the embedded datastore"))
     warn(*response.warnings)
     return EXIT_OK
 

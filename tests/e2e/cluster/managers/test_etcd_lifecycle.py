@@ -141,7 +141,10 @@ def test_leaving_without_etcd_says_what_remains(bare: Playground) -> None:
 
 
 def test_managers_come_and_go(bare: Playground, tmp_path: Path) -> None:
-    """A manager without its certificate says so and continues automatically. Those who leave take no state with them."""
+    """A manager without its certificate says so and continues automatically.
+
+    Those who leave take no state with them.
+    """
     spec = etcd.datastore_spec(bare.layout)
     cert_file = Path(shutil.copy(spec.cert_file, tmp_path))
     init(bare, "--datastore-certfile", str(cert_file))
@@ -218,8 +221,8 @@ def test_a_full_etcd_loses_nothing(bare: Playground) -> None:
     bare.orch("cluster", "init", *second, node=2)
 
 
-def test_a_backup_moves_between_the_engines(bare: Playground, tmp_path: Path, busybox: str) -> None:
-    """A backup from etcd is restored to the embedded engine and back. The worker's task keeps running."""
+def test_a_backup_moves_between_the_datastores(bare: Playground, tmp_path: Path, busybox: str) -> None:
+    """A backup from etcd is restored to the embedded datastore and back. The worker's task keeps running."""
     init(bare)
     bare.orch(*join_command(bare, "worker"), node=2)
     bare.folder = tmp_path
@@ -238,7 +241,7 @@ def test_a_backup_moves_between_the_engines(bare: Playground, tmp_path: Path, bu
 
 
 def test_the_keys_of_routes_stay_secret_and_move_with_the_state(bare: Playground, tmp_path: Path, busybox: str) -> None:
-    """Only a backup shows them: no answer, event or log, and no file of either engine. They survive every move."""
+    """Only a backup shows them: no answer, event or log, and no file of either datastore. They survive every move."""
     bare.orch("cluster", "init")
     bare.folder, backup = tmp_path, tmp_path / "backup"
     build_test_image(bare, Path(busybox))

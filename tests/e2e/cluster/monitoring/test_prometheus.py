@@ -161,7 +161,7 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         missing -= {"orch_service_failing_route_ratio"}  # only a failing route has it
         of_routes = ("orch_route_", "orch_certificate_failing", "orch_certificate_start_")  # these need a route
         missing = {name for name in missing if not name.startswith(of_routes)}
-        if not any(name.startswith("orch_datastore_") for name in known):  # the embedded engine
+        if not any(name.startswith("orch_datastore_") for name in known):  # the embedded datastore
             missing = {name for name in missing if not name.startswith("orch_datastore_")}
         if not missing or time.monotonic() > deadline:
             return missing

@@ -45,7 +45,7 @@ def test_a_cluster_runs_on_etcd(tmp_path: Path, busybox: str) -> None:
 
 @pytest.fixture(scope="module")
 def beside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
-    """A cluster on the embedded engine, with an unused etcd next to it."""
+    """A cluster on the embedded datastore, with an unused etcd next to it."""
     folder = tmp_path_factory.mktemp("beside")
     playground = Playground(f"beside-{os.getpid()}", unique_subnet(6), folder, datastore="embedded", with_etcd=True)
     with running_playground(playground):

@@ -83,7 +83,7 @@ def test_only_the_loss_of_the_quorum_ends_a_lease(tmp_path: Path, busybox: str) 
 
 
 def test_a_lease_comes_back_after_a_migration_and_ends_on_etcd(tmp_path: Path, busybox: str) -> None:
-    """The other engine renews it, and a leader that is cut off from etcd does not."""
+    """The other datastore renews it, and a leader that is cut off from etcd does not."""
     playground = Playground(
         f"leases-{os.getpid()}", unique_subnet(5), tmp_path, 3, datastore="embedded", with_etcd=True
     )

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orch_consensus.engine import Member, Role, Suffrage
+from orch_consensus.datastore import Member, Role, Suffrage
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.config import CoreConfig

@@ -30,7 +30,7 @@ Commands:
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from orch_consensus.engine import MembershipAction, MembershipChange, Suffrage
+from orch_consensus.datastore import MembershipAction, MembershipChange, Suffrage
 from orch_consensus.entries import Entry, EntryKind
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.ready import Ready

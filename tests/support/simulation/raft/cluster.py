@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable
 from dataclasses import replace
 
-from orch_consensus.engine import Member as ClusterMember
-from orch_consensus.engine import MembershipAction, MembershipChange, Role, Suffrage
+from orch_consensus.datastore import Member as ClusterMember
+from orch_consensus.datastore import MembershipAction, MembershipChange, Role, Suffrage
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core import election
 from orch_raft.core.messages import Message, MessageKind

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.entries import Entry
 from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message

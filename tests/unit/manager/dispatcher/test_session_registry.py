@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_consensus.errors import ProposalOutcomeUnknown
 from orch_manager.clock import IdSource, SystemClock
 from orch_manager.dispatcher.node_liveness import SessionRegistry
@@ -29,7 +29,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.version import VERSION
-from orch_raft.driver import ReplicatedEngine
+from orch_raft.driver import EmbeddedDatastore
 from orch_raft.storage import bootstrap_cluster
 from orch_rpc.errors import FailedPrecondition
 from orch_support.cancellation import TaskGroup
@@ -55,7 +55,7 @@ def run_as_leader(directory: Path, scenario: Callable[[SessionRegistry], Awaitab
 
     async def lead() -> None:
         bootstrap_cluster(directory, Member(1, "a"))
-        store = Store(lambda machine: ReplicatedEngine(directory, machine))
+        store = Store(lambda machine: EmbeddedDatastore(directory, machine))
         await store.start()
         await store.update(create_cluster, reason="test")
         registry = SessionRegistry(store, clock=SystemClock(), ids=IdSource())

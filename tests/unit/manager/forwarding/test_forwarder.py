@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from orch_consensus.engine import EngineStatus, Member, Role
-from orch_consensus.errors import DatastoreError
+from orch_consensus.datastore import DatastoreStatus, Member, Role
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.quorum import Quorum
 from orch_etcd.quorum import EtcdQuorum
 from orch_manager.clock import SystemClock
@@ -34,23 +34,23 @@ STREAM = METHODS["/orch.v1.Control/SendToNode"]
 Behaviour = Callable[[bytes, Any], Awaitable[bytes]]
 
 
-class Engine:
-    """A fake engine whose leader is this manager, one of two others, or none."""
+class FakeDatastore:
+    """A fake datastore whose leader is this manager, one of two others, or none."""
 
     def __init__(self, *addresses: str) -> None:
         self.members = (Member(1, "self", "127.0.0.1:1"), *(Member(n, "", a) for n, a in enumerate(addresses, 2)))
         self.leader_id: int | None = None
         self.failure = ""
-        self.problem: DatastoreError | None = None
+        self.problem: ExternalDatastoreError | None = None
         self.quorum: Quorum = MajorityQuorum()
 
     def add_member(self, address: str) -> None:
         """Adds a member, as a log entry would."""
         self.members = (*self.members, Member(len(self.members) + 1, "", address))
 
-    def status(self) -> EngineStatus:
+    def status(self) -> DatastoreStatus:
         role = Role.LEADER if self.leader_id == 1 else Role.FOLLOWER
-        return EngineStatus(
+        return DatastoreStatus(
             1, role, 5, self.leader_id, 0, 0, 0, 0, 0, self.members, failure=self.failure, problem=self.problem
         )
 
@@ -100,12 +100,12 @@ class ForwardingSetup:
     """A follower's forwarder and two other managers."""
 
     def __init__(self, *addresses: str, wait_s: float = 20.0) -> None:
-        self.engine = Engine(*addresses)
-        self.leader = LeaderTracker(self.engine, clock=SystemClock())  # type: ignore[arg-type]
+        self.datastore = FakeDatastore(*addresses)
+        self.leader = LeaderTracker(self.datastore, clock=SystemClock())  # type: ignore[arg-type]
         self.forwarder = Forwarder(self.leader, Channels(), wait_s=wait_s)  # type: ignore[arg-type]
 
     def leads(self, raft_id: int | None) -> None:
-        self.engine.leader_id = raft_id
+        self.datastore.leader_id = raft_id
         self.leader.changed(is_local=raft_id == 1)
 
     async def ask(self, method: Any = WRITE) -> bytes:
@@ -351,12 +351,12 @@ def test_error_on_etcd_names_its_problem(leader_id: int | None) -> None:
 
     async def scenario() -> None:
         scene = ForwardingSetup("127.0.0.1:1", wait_s=0.1)
-        scene.engine.quorum = EtcdQuorum()
+        scene.datastore.quorum = EtcdQuorum()
         scene.leads(None)
         with pytest.raises(Unavailable, match="etcd") as caught:
             await scene.ask()
         assert not any(word in str(caught.value) for word in ("managers", "recover"))
-        scene.engine.problem = DatastoreError("etcd has lost its quorum", "start its members")
+        scene.datastore.problem = ExternalDatastoreError("etcd has lost its quorum", "start its members")
         scene.leads(leader_id)
         with pytest.raises(Unavailable, match=r"etcd has lost its quorum.*nothing was changed; start its members$"):
             await scene.ask()
@@ -377,7 +377,7 @@ def test_call_waits_for_leader_address() -> None:
         requested = asyncio.create_task(scene.ask())
         await asyncio.sleep(0.01)
         assert not requested.done()
-        scene.engine.add_member(address)
+        scene.datastore.add_member(address)
         assert await requested == b"answer"
         await server.stop(None)
 
@@ -385,13 +385,13 @@ def test_call_waits_for_leader_address() -> None:
 
 
 def test_a_removed_manager_does_not_wait_for_a_leader() -> None:
-    """A call that is waiting for a leader fails with the real reason as soon as this manager's Raft engine fails."""
+    """A call that is waiting for a leader fails with the real reason as soon as this manager's datastore fails."""
 
     async def scenario() -> None:
         scene = ForwardingSetup("127.0.0.1:1", wait_s=3600)
         call = asyncio.create_task(scene.ask())
         await asyncio.sleep(0)
-        scene.engine.failure = "member 1 was removed from the cluster"
+        scene.datastore.failure = "member 1 was removed from the cluster"
         with pytest.raises(Unavailable, match=r"was removed from the cluster.*nothing was changed.*another manager"):
             await call
 

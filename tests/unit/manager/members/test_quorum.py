@@ -11,7 +11,7 @@ from orch_etcd.quorum import EtcdQuorum
 from orch_raft.quorum import MajorityQuorum
 
 RAFT, ETCD = MajorityQuorum(), EtcdQuorum()
-both_engines = pytest.mark.parametrize("rules", [RAFT, ETCD], ids=["embedded", "etcd"])
+both_datastores = pytest.mark.parametrize("rules", [RAFT, ETCD], ids=["embedded", "etcd"])
 _MANAGERS = st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=9).map(
     lambda items: [
         MemberStatus(number, votes=votes, reachable=reachable) for number, (votes, reachable) in enumerate(items)
@@ -25,7 +25,7 @@ def test_a_quorum_is_more_than_half(voters: int, needed: int) -> None:
     assert RAFT.needed(voters) == needed
 
 
-@both_engines
+@both_datastores
 @given(_MANAGERS)
 def test_failure_tolerance_is_exact(rules: Quorum, managers: list[MemberStatus]) -> None:
     """Quorum survives the tolerated number of failures, but not one more."""
@@ -39,7 +39,7 @@ def test_failure_tolerance_is_exact(rules: Quorum, managers: list[MemberStatus])
         assert reachable - lost - 1 < rules.needed(len(voters))
 
 
-@both_engines
+@both_datastores
 @given(_MANAGERS, st.integers(min_value=0, max_value=8))
 def test_allowed_removal_preserves_quorum(rules: Quorum, managers: list[MemberStatus], leaving: int) -> None:
     """An allowed removal leaves enough reachable managers. A learner can always be removed."""
@@ -58,7 +58,7 @@ def test_unreachable_manager_of_two_can_be_removed() -> None:
     assert not RAFT.removal_problem([MemberStatus(1), MemberStatus(2, reachable=False)], 2)
 
 
-@both_engines
+@both_datastores
 def test_the_last_manager_stays(rules: Quorum) -> None:
     """The last manager cannot be removed, and the message explains why."""
     assert rules.removal_problem([MemberStatus(1)], 1) == "it is the last manager"

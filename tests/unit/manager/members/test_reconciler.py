@@ -15,9 +15,9 @@ from support.simulation.virtual_time import run
 
 def test_a_change_that_is_refused_at_once_is_not_repeated_at_once() -> None:
     """Each attempt wakes the loop. Without a pause, the transfer of leadership that causes the refusal never ends."""
-    engine: Any = SimpleNamespace(status=lambda: SimpleNamespace(peers=(), members=()))
-    store: Any = SimpleNamespace(engine=engine, signal=lambda *kinds: ChangeFeed().signal(kinds))
-    changes = MembershipChanger(engine)
+    datastore: Any = SimpleNamespace(status=lambda: SimpleNamespace(peers=(), members=()))
+    store: Any = SimpleNamespace(datastore=datastore, signal=lambda *kinds: ChangeFeed().signal(kinds))
+    changes = MembershipChanger(datastore)
     attempts = 0
 
     class Refused(MembershipReconciler):

@@ -57,7 +57,7 @@ def survives(steps: int, work: Callable[[], object]) -> bool:
 
 
 @pytest.mark.parametrize("is_switched", [True, False])
-def test_a_crash_at_any_point_leaves_one_engine(tmp_path: Path, *, is_switched: bool) -> None:
+def test_a_crash_at_any_point_leaves_one_datastore(tmp_path: Path, *, is_switched: bool) -> None:
     """After a restart the directory holds exactly the old or the new files, the audit log, and what to erase."""
     kept = "new" if is_switched else "old"
     fill(tmp_path / "expected", kept)

@@ -1,10 +1,10 @@
-"""Fixtures for a store with a real engine and log in a temporary directory."""
+"""Fixtures for a store with a real datastore and log in a temporary directory."""
 
 from pathlib import Path
 
 import pytest
 
-from orch_consensus.engine import Member
+from orch_consensus.datastore import Member
 from orch_raft.storage import bootstrap_cluster
 from support.store.bench import StoreBench
 

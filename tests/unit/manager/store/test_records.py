@@ -10,7 +10,7 @@ from orch_manager.store.errors import VersionConflict
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.store import Store
 from orch_proto.objects_pb2 import CHANGE_ACTION_UPDATE, NODE_STATE_DOWN, Node, Service, StoreChanges, Task
-from support.store.objects import create, encoded, no_engine, service, write
+from support.store.objects import create, encoded, no_datastore, service, write
 
 
 def stored(store: Store, item: StoreObject) -> StoreObject:
@@ -35,7 +35,7 @@ def task_of(owner: Service) -> Task:
 
 @pytest.fixture
 def store() -> Store:
-    store, web = Store(no_engine, verify=True), service("s1", "web")
+    store, web = Store(no_datastore, verify=True), service("s1", "web")
     web.spec.task.container.env.append("x" * 1000)
     web.spec.annotations.labels["note"] = "x" * 1000
     write(store, create(web))
@@ -84,7 +84,7 @@ def test_the_log_and_snapshots_have_the_spec_of_each_revision_once(store: Store)
     assert [write(store, create(task)) > 1000 for task in tasks] == [False, False, True, False]
     assert [task.spec for task in store.all(Task)] == [task.spec for task in tasks]
 
-    stream, restored = io.BytesIO(), Store(no_engine)
+    stream, restored = io.BytesIO(), Store(no_datastore)
     store.snapshot()(stream)
     assert stream.getvalue().count(b"x" * 1000) == 5  # the template and the label of two revisions, and web:0
     restored.restore(io.BytesIO(stream.getvalue()))()

@@ -40,11 +40,11 @@ def test_writes_wait_during_a_pause(bench: StoreBench) -> None:
 
 
 def test_a_queued_write_times_out_while_etcd_is_full(bench: StoreBench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It keeps its time limit, and fails with the engine's problem."""
+    """It keeps its time limit, and fails with the datastore's problem."""
 
     async def body(store: Store) -> None:
-        status = replace(store.engine.status(), problem=QuotaExceeded())
-        monkeypatch.setattr(store.engine, "status", lambda: status)
+        status = replace(store.datastore.status(), problem=QuotaExceeded())
+        monkeypatch.setattr(store.datastore, "status", lambda: status)
         async with store.paused(), asyncio.timeout(5):
             with pytest.raises(DatastoreFull, match="etcd is out of space"):
                 await write(store, "hasty", timeout_s=0.01)
@@ -62,7 +62,7 @@ def test_a_retired_log_accepts_nothing(bench: StoreBench) -> None:
             await store.retire(index)
         with pytest.raises(NotLeader):
             await waiting
-        assert (await store.engine.propose(b"", timeout_s=30)).result is None
+        assert (await store.datastore.propose(b"", timeout_s=30)).result is None
         assert store.index == index
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(store.read_barrier(), 0.05)

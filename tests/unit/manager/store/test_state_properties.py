@@ -16,9 +16,9 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Service, Task
-from orch_raft.limits import EngineOptions
+from orch_raft.limits import RaftOptions
 from support.store.bench import StoreBench
-from support.store.objects import create, move, no_engine, service, task
+from support.store.objects import create, move, no_datastore, service, task
 
 IDS = st.sampled_from(["a", "b", "c", "d"])
 NAMES = st.sampled_from(["", "web", "db"])
@@ -93,7 +93,7 @@ def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
 
     A rejected transaction leaves no trace, and the leader's pending state matches the applied entries.
     """
-    leader, follower = Store(no_engine, verify=True), Store(no_engine, verify=True)
+    leader, follower = Store(no_datastore, verify=True), Store(no_datastore, verify=True)
     for index, entry in enumerate(entries, start=2):
         overlay = PendingState(leader._state)
         transactions = []
@@ -120,7 +120,7 @@ def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
     stream = io.BytesIO()
     leader.snapshot()(stream)
     stream.seek(0)
-    restored = Store(no_engine, verify=True)
+    restored = Store(no_datastore, verify=True)
     restored.restore(stream)()
     assert contents(restored._state) == contents(leader._state)
     assert restored.index == leader.index
@@ -136,7 +136,7 @@ def versionless(data: bytes, key: tuple[str, str]) -> bytes:
 
 def test_rejected_transaction_does_not_affect_its_entry(bench: StoreBench) -> None:
     """A rejected transaction changes nothing on any replica, and the rest of its entry is applied."""
-    store = Store(no_engine, verify=True)
+    store = Store(no_datastore, verify=True)
 
     def encoded(*functions: object) -> bytes:
         transactions = []
@@ -176,7 +176,7 @@ def test_a_damaged_snapshot_is_refused(cut: int) -> None:
 
 def test_a_store_survives_snapshots_and_restarts(bench: StoreBench) -> None:
     """Objects and their versions survive repeated snapshots and restarts."""
-    options = EngineOptions(snapshot_every_entries=20, keep_entries=5)
+    options = RaftOptions(snapshot_every_entries=20, keep_entries=5)
     before: dict[tuple[str, str], bytes] = {}
 
     async def write(store: Store) -> None:
@@ -187,7 +187,7 @@ def test_a_store_survives_snapshots_and_restarts(bench: StoreBench) -> None:
             await store.update(move(f"t{number // 2}", f"n{number}"), reason="test")
         before.clear()
         before.update(contents(store._state))
-        assert store.engine.status().last_snapshot_index > 1
+        assert store.datastore.status().last_snapshot_index > 1
 
     for _ in range(3):
         bench.run(write, options)

@@ -11,7 +11,7 @@ from operator import methodcaller
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
-from support.simulation.memory_engine import MemoryEngine, SharedLog
+from support.simulation.memory_datastore import MemoryDatastore, SharedLog
 
 
 class Gate:
@@ -30,7 +30,7 @@ class Gate:
 
 def with_store(scenario: Callable[[Store], Awaitable[None]]) -> None:
     async def run() -> None:
-        store = Store(lambda machine: MemoryEngine(SharedLog(), machine, random.Random(1)))
+        store = Store(lambda machine: MemoryDatastore(SharedLog(), machine, random.Random(1)))
         await store.start()
         try:
             await scenario(store)

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from orch_consensus.errors import EngineStopped, NotLeader, ProposalOutcomeUnknown
+from orch_consensus.errors import DatastoreStopped, NotLeader, ProposalOutcomeUnknown
 from orch_manager.store.errors import (
     DuplicateId,
     NameTaken,
@@ -351,9 +351,9 @@ def test_a_read_only_function_writes_nothing(bench: StoreBench) -> None:
     """A function without changes returns its result and costs no log entry."""
 
     async def body(store: Store) -> None:
-        before = store.engine.status().last_index
+        before = store.datastore.status().last_index
         assert await store.update(lambda tx: len(tx.all(Task)), reason="look") == 0
-        assert store.engine.status().last_index == before
+        assert store.datastore.status().last_index == before
 
     bench.run(body)
 
@@ -363,12 +363,12 @@ def test_a_stopped_store_refuses_writes(bench: StoreBench) -> None:
 
     async def body() -> None:
         store = bench.store()
-        with pytest.raises(EngineStopped, match="not started"):
+        with pytest.raises(DatastoreStopped, match="not started"):
             await store.update(create(task("t1")), reason="test")
         await store.start()
         await store.update(create(task("t1")), reason="test")
         await store.stop()
-        with pytest.raises(EngineStopped, match="stopped"):
+        with pytest.raises(DatastoreStopped, match="stopped"):
             await store.update(create(task("t2")), reason="test")
         assert store.get(Task, "t1") is not None
 
@@ -380,14 +380,14 @@ def test_writes_time_out(bench: StoreBench) -> None:
 
     async def body(store: Store) -> None:
         proposed, held = asyncio.Event(), asyncio.Event()
-        propose = store.engine.propose
+        propose = store.datastore.propose
 
         async def slow(data: bytes, *, timeout_s: float) -> object:
             proposed.set()
             await held.wait()
             return await propose(data, timeout_s=max(timeout_s, 20))
 
-        store.engine.propose = slow  # type: ignore[method-assign,assignment]  # a slow disk, seen from above
+        store.datastore.propose = slow  # type: ignore[method-assign,assignment]  # a slow disk, seen from above
         under_way = asyncio.create_task(store.update(create(task("t1")), reason="test", timeout_s=0.1))
         await proposed.wait()
         waiting = asyncio.create_task(store.update(create(task("t2")), reason="test", timeout_s=0.1))
@@ -404,11 +404,11 @@ def test_writes_time_out(bench: StoreBench) -> None:
 
 def drop_next_result(store: Store, *, arrives_late: bool) -> list[asyncio.Task[object]]:
     """Drops the result of the next proposal. Its entry is proposed either now or later."""
-    propose = store.engine.propose
+    propose = store.datastore.propose
     lost: list[asyncio.Task[object]] = []
 
     async def forgetful(data: bytes, *, timeout_s: float) -> object:
-        store.engine.propose = propose  # type: ignore[method-assign]  # only this once
+        store.datastore.propose = propose  # type: ignore[method-assign]  # only this once
 
         def send() -> None:
             lost.append(asyncio.create_task(propose(data, timeout_s=timeout_s)))
@@ -420,7 +420,7 @@ def drop_next_result(store: Store, *, arrives_late: bool) -> list[asyncio.Task[o
             await asyncio.sleep(0)
         raise ProposalOutcomeUnknown("the test says so")
 
-    store.engine.propose = forgetful  # type: ignore[method-assign,assignment]  # an answer lost on its way
+    store.datastore.propose = forgetful  # type: ignore[method-assign,assignment]  # an answer lost on its way
     return lost
 
 
@@ -464,13 +464,13 @@ def test_dependent_error_waits_for_commit(bench: StoreBench) -> None:
     """An error caused by an earlier write in the batch is delivered only after that write commits."""
 
     async def body(store: Store) -> None:
-        propose, held = store.engine.propose, asyncio.Event()
+        propose, held = store.datastore.propose, asyncio.Event()
 
         async def slow(data: bytes, *, timeout_s: float) -> object:
             await held.wait()
             return await propose(data, timeout_s=timeout_s)
 
-        store.engine.propose = slow  # type: ignore[method-assign,assignment]  # a slow disk, seen from above
+        store.datastore.propose = slow  # type: ignore[method-assign,assignment]  # a slow disk, seen from above
         first = asyncio.create_task(store.update(create(task("t1")), reason="test"))
         second = asyncio.create_task(store.update(create(task("t1")), reason="test"))
         await asyncio.sleep(0.05)
@@ -487,20 +487,20 @@ def test_dependent_error_is_retried_if_write_is_lost(bench: StoreBench) -> None:
     """A function that failed because of a lost write runs again. Without a leader, its error is not delivered."""
 
     async def body(store: Store) -> None:
-        propose = store.engine.propose
+        propose = store.datastore.propose
         errors = [ProposalOutcomeUnknown("the test says so"), NotLeader(None, 1)]
 
         async def losing(data: bytes, *, timeout_s: float) -> object:
-            store.engine.propose = propose  # type: ignore[method-assign]  # only this once
+            store.datastore.propose = propose  # type: ignore[method-assign]  # only this once
             raise errors.pop(0)
 
-        store.engine.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
+        store.datastore.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
         both = (store.update(create(task("t1")), reason="test") for _ in range(2))
         first, second = await asyncio.gather(*both, return_exceptions=True)
         assert isinstance(first, ProposalOutcomeUnknown)
         assert second is None
         assert store.get(Task, "t1") is not None
-        store.engine.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
+        store.datastore.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
         both = (store.update(create(task("t2")), reason="test") for _ in range(2))
         assert [type(item) for item in await asyncio.gather(*both, return_exceptions=True)] == [NotLeader, NotLeader]
 

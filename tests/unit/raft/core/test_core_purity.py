@@ -13,7 +13,7 @@ _PURE = {"abc", "bisect", "collections", "dataclasses", "enum", "random", "typin
 _SHARED = {
     "orch_consensus.entries",
     "orch_raft.membership_encoding",
-    "orch_consensus.engine",
+    "orch_consensus.datastore",
     "orch_consensus.errors",
     "orch_raft.log.records",
     "orch_consensus.membership",

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_raft.core.messages import MessageKind
 from support.raft.core.harness import Network, NodeHarness, single_node
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_consensus.engine import MembershipAction, MembershipChange, Role
+from orch_consensus.datastore import MembershipAction, MembershipChange, Role
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import ApplyFailed
 from orch_consensus.membership import SnapshotMeta

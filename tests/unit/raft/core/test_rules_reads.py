@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from support.raft.core.harness import Network, NodeHarness, acknowledge, elect, single_node

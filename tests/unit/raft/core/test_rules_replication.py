@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.entries import EntryKind
 from orch_consensus.errors import SafetyViolation
 from orch_raft.core.messages import Message, MessageKind

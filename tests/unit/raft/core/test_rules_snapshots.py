@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_consensus.engine import Role
+from orch_consensus.datastore import Role
 from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.progress import ProgressState

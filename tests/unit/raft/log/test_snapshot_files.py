@@ -7,7 +7,7 @@ from typing import BinaryIO
 
 import pytest
 
-from orch_consensus.engine import Member, SnapshotWriter, Suffrage
+from orch_consensus.datastore import Member, SnapshotWriter, Suffrage
 from orch_consensus.errors import DataKeyError, DurabilityLost, SnapshotCorrupt
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta

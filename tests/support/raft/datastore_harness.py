@@ -1,14 +1,14 @@
-"""A harness for a single-member engine that records metrics and can block or fail syncs."""
+"""A harness for a single-member datastore that records metrics and can block or fail syncs."""
 
 import asyncio
 import errno
 import threading
 from pathlib import Path
 
-from orch_consensus.engine import Observer
+from orch_consensus.datastore import Observer
 from orch_consensus.files import OsFiles, WritableFile
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.limits import EngineOptions
+from orch_raft.driver import EmbeddedDatastore
+from orch_raft.limits import RaftOptions
 from support.raft.counting_machine import CountingMachine
 
 TIMEOUT_S = 20.0
@@ -101,8 +101,8 @@ class HeldFiles(OsFiles):
         self.gate.clear()
 
 
-class EngineHarness:
-    """Creates engines for a bootstrapped directory."""
+class DatastoreHarness:
+    """Creates datastores for a bootstrapped directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -110,7 +110,9 @@ class EngineHarness:
         self.recorder = Recorder()
         self.machine = CountingMachine()
 
-    def engine(self, options: EngineOptions | None = None) -> ReplicatedEngine:
-        """Returns a new engine with a new state machine."""
+    def datastore(self, options: RaftOptions | None = None) -> EmbeddedDatastore:
+        """Returns a new datastore with a new state machine."""
         self.machine = CountingMachine()
-        return ReplicatedEngine(self.directory, self.machine, options=options, observer=self.recorder, files=self.files)
+        return EmbeddedDatastore(
+            self.directory, self.machine, options=options, observer=self.recorder, files=self.files
+        )

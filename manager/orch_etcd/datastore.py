@@ -1,4 +1,4 @@
-"""The `ConsensusEngine` that keeps its log in etcd."""
+"""The `Datastore` that keeps its log in etcd."""
 
 import asyncio
 import contextlib
@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
-from orch_consensus.engine import (
+from orch_consensus.datastore import (
     Applied,
-    EngineStatus,
+    DatastoreStatus,
     LeadershipChange,
     Member,
     MembershipChange,
@@ -19,10 +19,9 @@ from orch_consensus.engine import (
     StateMachine,
 )
 from orch_consensus.errors import (
-    DatastoreError,
-    EngineStopped,
+    DatastoreStopped,
+    ExternalDatastoreError,
     FatalError,
-    InternalEngineError,
     MembershipError,
     NotLeader,
     ProposalError,
@@ -31,6 +30,7 @@ from orch_consensus.errors import (
     ProposalTooLarge,
     ReadUnconfirmed,
     StateLocked,
+    UnexpectedDatastoreError,
 )
 from orch_consensus.leadership import LeadershipFeed
 from orch_consensus.proposals import Proposal
@@ -46,12 +46,12 @@ from orch_support import loggers
 
 _log = loggers.get("etcd")
 _READ_TIMEOUT_S = 10.0
-#: How long a stopping engine waits for etcd to end its lease.
+#: How long a stopping datastore waits for etcd to end its lease.
 _STOP_S = 1.0
 
 
-class EtcdEngine:
-    """A `ConsensusEngine` on etcd. It must be used from a single event loop.
+class EtcdDatastore:
+    """A `Datastore` on etcd. It must be used from a single event loop.
 
     Args:
         directory: The state directory, set up by `directory.write_directory`.
@@ -95,10 +95,11 @@ class EtcdEngine:
     async def start(self) -> None:
         """Reads the state, and becomes the leader if there is none.
 
-        If etcd cannot be used, the engine starts without the state, reports the cause in its status and keeps trying.
+        If etcd cannot be used, the datastore starts without the state, reports the cause in its status and keeps
+        trying.
         """
         if self._task is not None or self._stopping.is_set():
-            raise EngineStopped("an engine can only be started once")
+            raise DatastoreStopped("a datastore can only be started once")
         self._connection = EtcdConnection(self._directory, self._unlock_key)
         self._coordinator = Coordinator(self._connection, self._local, self._feed, self._options, self._observer)
         self._task = asyncio.create_task(self._run(), name="etcd")
@@ -117,7 +118,7 @@ class EtcdEngine:
         await self._stopped.wait()
 
     async def wait_stopped(self) -> None:
-        """Waits for the engine to stop, and raises the `FatalError` if it failed."""
+        """Waits for the datastore to stop, and raises the `FatalError` if it failed."""
         await self._stopped.wait()
         if self._failure is not None:
             raise self._failure
@@ -133,13 +134,13 @@ class EtcdEngine:
                 self._wait_for_stop(),
             )
         except Exception as error:
-            self._failure = error if isinstance(error, FatalError | StateLocked) else InternalEngineError(error)
+            self._failure = error if isinstance(error, FatalError | StateLocked) else UnexpectedDatastoreError(error)
             _log.error("etcd.failed", error=self._failure)
         finally:
             self._stopping.set()
             coordinator.fail_readers(self._stopped_error())
             self._feed.close()
-            with contextlib.suppress(DatastoreError, TimeoutError):
+            with contextlib.suppress(ExternalDatastoreError, TimeoutError):
                 async with asyncio.timeout(_STOP_S):
                     await coordinator.lease.revoke()
             await connection.close()
@@ -154,7 +155,7 @@ class EtcdEngine:
     # ---- writing and reading ---------------------------------------------------------------------
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """Proposes an entry and waits until it is applied. Raises as `ConsensusEngine.propose` does."""
+        """Proposes an entry and waits until it is applied. Raises as `Datastore.propose` does."""
         proposal = Proposal(data, asyncio.get_running_loop().create_future(), timeout_s)
         try:
             applied = await self._submit(proposal)
@@ -198,19 +199,19 @@ class EtcdEngine:
         """The current members."""
         return () if self._task is None else self._local.membership.members
 
-    def status(self) -> EngineStatus:
+    def status(self) -> DatastoreStatus:
         """Returns the current status."""
         if self._task is None:
-            return EngineStatus.before_start()
+            return DatastoreStatus.before_start()
         coordinator = self._coordinator
         membership = self._local.membership
         index = self._local.applied.index
         own_id = self._connection.member.raft_id
         view = coordinator.view
-        datastore = self._connection.monitor.status
+        external = self._connection.monitor.status
         alive = view.alive if view is not None else {}
         last_index = max(index, view.last_index if view is not None else 0)
-        return EngineStatus(
+        return DatastoreStatus(
             member_id=own_id,
             role=self._role(),
             term=coordinator.leadership.term,
@@ -231,8 +232,8 @@ class EtcdEngine:
             ),
             removed_ids=membership.removed_ids,
             failure=str(self._failure or ""),
-            problem=coordinator.problem or (QuotaExceeded() if datastore.is_full else None),
-            datastore=replace(datastore, file_problem=self._connection.file_problem),
+            problem=coordinator.problem or (QuotaExceeded() if external.is_full else None),
+            external=replace(external, file_problem=self._connection.file_problem),
         )
 
     def _role(self) -> Role:
@@ -296,14 +297,14 @@ class EtcdEngine:
 
     # ---- checks ----------------------------------------------------------------------------------
 
-    def _stopped_error(self) -> EngineStopped:
-        return EngineStopped("it was stopped" if self._failure is None else f"it failed ({self._failure})")
+    def _stopped_error(self) -> DatastoreStopped:
+        return DatastoreStopped("it was stopped" if self._failure is None else f"it failed ({self._failure})")
 
     def _require_running(self) -> None:
         if self._stopping.is_set():
             raise self._stopped_error()
         if self._task is None:
-            raise EngineStopped("it was not started")
+            raise DatastoreStopped("it was not started")
 
     def _require_leader(self) -> Writer:
         self._require_running()

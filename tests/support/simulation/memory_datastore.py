@@ -1,4 +1,4 @@
-"""An in-memory consensus engine whose log survives manager restarts and which can lose write outcomes."""
+"""An in-memory datastore whose log survives manager restarts and which can lose write outcomes."""
 
 from __future__ import annotations
 
@@ -6,8 +6,16 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 
-from orch_consensus.engine import Applied, EngineStatus, LeadershipChange, Member, MembershipChange, Role, StateMachine
-from orch_consensus.errors import DatastoreError, EngineStopped, MembershipError, ProposalOutcomeUnknown
+from orch_consensus.datastore import (
+    Applied,
+    DatastoreStatus,
+    LeadershipChange,
+    Member,
+    MembershipChange,
+    Role,
+    StateMachine,
+)
+from orch_consensus.errors import DatastoreStopped, ExternalDatastoreError, MembershipError, ProposalOutcomeUnknown
 from orch_raft.quorum import MajorityQuorum
 
 
@@ -19,8 +27,8 @@ class SharedLog:
         self.term = 1
 
 
-class MemoryEngine:
-    """A `ConsensusEngine` backed by a `SharedLog`.
+class MemoryDatastore:
+    """A `Datastore` backed by a `SharedLog`.
 
     Args:
         log: the committed entries.
@@ -39,7 +47,7 @@ class MemoryEngine:
         self._rng = rng
         self.lost_outcomes = lost_outcomes
         #: While this is set, every write fails with it.
-        self.problem: DatastoreError | None = None
+        self.problem: ExternalDatastoreError | None = None
         self.refused_writes = 0
         self._running = False
         self._stopped = asyncio.Event()
@@ -58,7 +66,7 @@ class MemoryEngine:
         self._stopped.set()
 
     async def wait_stopped(self) -> None:
-        """Waits until the engine has stopped."""
+        """Waits until the datastore has stopped."""
         await self._stopped.wait()
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
@@ -66,7 +74,7 @@ class MemoryEngine:
         del timeout_s
         await asyncio.sleep(self._rng.uniform(0.0005, 0.004))
         if not self._running:
-            raise EngineStopped("the simulation stopped it")
+            raise DatastoreStopped("the simulation stopped it")
         if self.problem is not None:
             self.refused_writes += 1
             raise self.problem
@@ -94,23 +102,25 @@ class MemoryEngine:
         """The current members."""
         return self.status().members
 
-    def status(self) -> EngineStatus:
+    def status(self) -> DatastoreStatus:
         """Returns the status of a single-member leader."""
         index = len(self._log.entries) + 1
         members = (Member(1, "node"),)
-        return EngineStatus(1, Role.LEADER, self._log.term, 1, index, index, index, 1, 0, members, problem=self.problem)
+        return DatastoreStatus(
+            1, Role.LEADER, self._log.term, 1, index, index, index, 1, 0, members, problem=self.problem
+        )
 
     async def leadership(self) -> AsyncIterator[LeadershipChange]:
-        """Reports leadership until the engine stops."""
+        """Reports leadership until the datastore stops."""
         yield LeadershipChange(self._log.term, is_leader=True, leader_id=1)
         await self._stopped.wait()
 
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
-        """Always fails, because the engine has a single member."""
+        """Always fails, because the datastore has a single member."""
         del timeout_s
-        raise MembershipError(f"cannot {change.action.value} a member: this engine serves a single manager")
+        raise MembershipError(f"cannot {change.action.value} a member: this datastore serves a single manager")
 
     async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
-        """Always fails, because the engine has a single member."""
+        """Always fails, because the datastore has a single member."""
         del timeout_s
-        raise MembershipError(f"cannot hand over to {to_raft_id:x}: this engine serves a single manager")
+        raise MembershipError(f"cannot hand over to {to_raft_id:x}: this datastore serves a single manager")

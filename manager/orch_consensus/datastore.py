@@ -1,6 +1,6 @@
-"""The interface between a consensus engine and its clients.
+"""The interface between a datastore, which elects the leader and keeps the log, and its clients.
 
-The store works with any engine that gives these guarantees:
+The store works with any datastore that gives these guarantees:
 
 - `propose` returns only after the entry is durable on a quorum and applied locally.
 - Every member applies the same entries in the same order, once per run of the process.
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import BinaryIO, Protocol
 
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.quorum import Quorum, majority
 
 #: Writes a consistent view of the state to a stream. Called once, in a worker thread.
@@ -144,7 +144,7 @@ class EndpointStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class DatastoreStatus:
+class ExternalDatastoreStatus:
     """The health of an external datastore, as seen by this member a few seconds ago at most."""
 
     #: What all of this cluster's keys start with.
@@ -157,7 +157,7 @@ class DatastoreStatus:
     #: When the client certificate expires, or 0 if there is none.
     certificate_expiry_unix_ms: int = 0
     #: Why the settings or certificates on disk cannot be used. The member works with those that it read earlier.
-    file_problem: DatastoreError | None = None
+    file_problem: ExternalDatastoreError | None = None
 
     @property
     def failure_tolerance(self) -> int:
@@ -168,8 +168,8 @@ class DatastoreStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class EngineStatus:
-    """A point-in-time view of the engine, for status output and metrics."""
+class DatastoreStatus:
+    """A point-in-time view of the datastore, for status output and metrics."""
 
     member_id: int
     role: Role
@@ -181,20 +181,20 @@ class EngineStatus:
     last_snapshot_index: int
     waiting_proposals: int
     members: tuple[Member, ...]
-    #: Progress of the other members. The embedded engine sets it only on the leader.
+    #: Progress of the other members. The embedded datastore sets it only on the leader.
     peers: tuple[PeerProgress, ...] = ()
     #: Raft IDs of former members.
     removed_ids: frozenset[int] = frozenset()
-    #: Why the engine stopped itself, for example because this member was removed. Empty otherwise.
+    #: Why the datastore stopped itself, for example because this member was removed. Empty otherwise.
     failure: str = ""
-    #: Why the engine cannot use its datastore right now. It keeps trying.
-    problem: DatastoreError | None = None
+    #: Why the external datastore cannot be used right now. This member keeps trying.
+    problem: ExternalDatastoreError | None = None
     #: The external datastore, or None if the managers store the log themselves.
-    datastore: DatastoreStatus | None = None
+    external: ExternalDatastoreStatus | None = None
 
     @classmethod
-    def before_start(cls, member_id: int = 0, role: Role = Role.STOPPED) -> "EngineStatus":
-        """Returns the status of an engine that has not read its state."""
+    def before_start(cls, member_id: int = 0, role: Role = Role.STOPPED) -> "DatastoreStatus":
+        """Returns the status of a datastore that has not read its state."""
         return cls(
             member_id=member_id,
             role=role,
@@ -271,7 +271,7 @@ class Observer:
         """Records that a snapshot from the leader replaced the local state."""
 
 
-class ConsensusEngine(Protocol):
+class Datastore(Protocol):
     """A replicated log with one writer at a time."""
 
     @property
@@ -282,11 +282,12 @@ class ConsensusEngine(Protocol):
     async def start(self) -> None:
         """Recovers the state and starts participating in the cluster.
 
-        A member that has not joined yet, or cannot use its datastore, starts without the state and gets it later.
+        A member that has not joined yet, or cannot use its external datastore, starts without the state and gets it
+        later.
 
         Raises:
             StorageError: The state directory is unusable. It was not modified.
-            FatalError: The engine failed during recovery.
+            FatalError: The datastore failed during recovery.
         """
         ...
 
@@ -295,10 +296,10 @@ class ConsensusEngine(Protocol):
         ...
 
     async def wait_stopped(self) -> None:
-        """Waits for the engine to stop.
+        """Waits for the datastore to stop.
 
         Raises:
-            FatalError: The engine failed, and the process must exit.
+            FatalError: The datastore failed, and the process must exit.
         """
         ...
 
@@ -306,8 +307,9 @@ class ConsensusEngine(Protocol):
         """Proposes an entry and waits until it is durable and applied.
 
         Raises:
-            NotLeader, ProposalTooLarge, ProposalQueueFull, EngineStopped, DatastoreError: Nothing was written.
-            ProposalOutcomeUnknown: Leadership was lost, the engine stopped or `timeout_s` expired.
+            NotLeader, ProposalTooLarge, ProposalQueueFull, DatastoreStopped, ExternalDatastoreError: Nothing was
+                written.
+            ProposalOutcomeUnknown: Leadership was lost, the datastore stopped or `timeout_s` expired.
         """
         ...
 
@@ -315,7 +317,7 @@ class ConsensusEngine(Protocol):
         """Waits until a local read is linearizable, and returns the applied index.
 
         Raises:
-            NotLeader, ReadUnconfirmed, EngineStopped, DatastoreError: The local state may be stale.
+            NotLeader, ReadUnconfirmed, DatastoreStopped, ExternalDatastoreError: The local state may be stale.
         """
         ...
 
@@ -329,12 +331,15 @@ class ConsensusEngine(Protocol):
         """The current members, as in `status`."""
         ...
 
-    def status(self) -> EngineStatus:
+    def status(self) -> DatastoreStatus:
         """Returns the current status."""
         ...
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:
-        """Yields the current leadership, then every change until the engine stops. Slow readers skip to the latest."""
+        """Yields the current leadership, then every change until the datastore stops.
+
+        Slow readers skip to the latest.
+        """
         ...
 
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
@@ -358,7 +363,7 @@ class ConsensusEngine(Protocol):
         """Seals this member's key file with an unlock key (autolock), or unseals it if the key is None.
 
         Raises:
-            EngineStopped: The engine is not running.
+            DatastoreStopped: The datastore is not running.
             DurabilityLost: A disk operation failed.
         """
         ...

@@ -1,6 +1,6 @@
-"""What differs between the embedded engine and etcd: their directories, and the few things that only one of them does.
+"""What differs between the embedded datastore and etcd: their directories, and what only one of them does.
 
-A state directory belongs to etcd if it names a datastore.
+A state directory belongs to etcd if it names an external datastore.
 """
 
 from __future__ import annotations
@@ -10,24 +10,24 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from orch_consensus.engine import ConsensusEngine, Member, Observer, StateMachine
-from orch_consensus.errors import DatastoreError
+from orch_consensus.datastore import Datastore, Member, Observer, StateMachine
+from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.membership import Membership
-from orch_consensus.replaceable import ReplaceableEngine
+from orch_consensus.replaceable import ReplaceableDatastore
 from orch_etcd import directory as etcd_directory
 from orch_etcd import provisioning
-from orch_etcd.engine import EtcdEngine
+from orch_etcd.datastore import EtcdDatastore
 from orch_model.datastore import checked_spec
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
 from orch_raft import storage
-from orch_raft.driver import ReplicatedEngine
+from orch_raft.driver import EmbeddedDatastore
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.interface import Transport
 from orch_raft.transport.service import RaftService
 from orch_rpc.authorization import current_call
 
-#: Creates the consensus engine for a store.
-EngineFactory = Callable[[StateMachine, Observer], ConsensusEngine]
+#: Creates the datastore for a store.
+DatastoreFactory = Callable[[StateMachine, Observer], Datastore]
 
 
 def new_raft_id() -> int:
@@ -56,7 +56,7 @@ async def create_state(
         directory: the member's state directory.
         member: the only member.
         cluster_id: names the cluster to those who find its state in etcd.
-        spec: the datastore.
+        spec: the external datastore.
         overwrite: replace the state of a former cluster in etcd.
         unlock_key: seals the key file.
         backup: `write_state`, `index` and `term`, as for `bootstrap_cluster`.
@@ -75,42 +75,44 @@ async def create_state(
 
 
 async def erase_state(directory: Path) -> None:
-    """Deletes the cluster's state from etcd. Raises `DatastoreError` with the command that does so later."""
+    """Deletes the cluster's state from etcd. Raises `ExternalDatastoreError` with the command that does so later."""
     spec, member = etcd_directory.read_spec(directory), etcd_directory.read_member(directory)
     try:
         access = provisioning.new_access(spec)  # The real sealing key may be locked, and is not needed.
         access.state_id, access.known_term = member.state_id, member.term
         await provisioning.erase_state(access, last_member=member.raft_id)
-    except DatastoreError as error:
+    except ExternalDatastoreError as error:
         advice = f"it remains under {spec.prefix} until you run `etcdctl del --prefix {spec.prefix}_`"
-        raise DatastoreError(error.reason, f"{advice}, or give init or restore --datastore-overwrite") from error
+        raise ExternalDatastoreError(
+            error.reason, f"{advice}, or give init or restore --datastore-overwrite"
+        ) from error
 
 
-def engine_factory(directory: Path, transport: Transport | None, unlock_key: bytes | None) -> EngineFactory:
-    """Returns the function that creates the engine to which the directory belongs."""
+def datastore_factory(directory: Path, transport: Transport | None, unlock_key: bytes | None) -> DatastoreFactory:
+    """Returns the function that creates the datastore to which the directory belongs."""
     if etcd_directory.is_initialised(directory):
-        return lambda machine, observer: EtcdEngine(directory, machine, observer=observer, unlock_key=unlock_key)
-    return lambda machine, observer: ReplicatedEngine(
+        return lambda machine, observer: EtcdDatastore(directory, machine, observer=observer, unlock_key=unlock_key)
+    return lambda machine, observer: EmbeddedDatastore(
         directory, machine, transport=transport, observer=observer, unlock_key=unlock_key
     )
 
 
-def _in_use(engine: ConsensusEngine) -> ConsensusEngine:
-    return engine.current if isinstance(engine, ReplaceableEngine) else engine
+def _in_use(datastore: Datastore) -> Datastore:
+    return datastore.current if isinstance(datastore, ReplaceableDatastore) else datastore
 
 
-def datastore_access(engine: ConsensusEngine) -> DatastoreAccess | None:
-    """Returns what another manager needs to read the state, or None if the engine sends it the state itself."""
-    engine = _in_use(engine)
-    return engine.access if isinstance(engine, EtcdEngine) else None
+def datastore_access(datastore: Datastore) -> DatastoreAccess | None:
+    """Returns what another manager needs to read the state, or None if the datastore sends it the state itself."""
+    datastore = _in_use(datastore)
+    return datastore.access if isinstance(datastore, EtcdDatastore) else None
 
 
-def replication_service(engine: ConsensusEngine, transport: GrpcTransport) -> RaftService | None:
-    """Returns the receiver of the engine's messages, or None if it sends none."""
-    engine = _in_use(engine)
-    if not isinstance(engine, ReplicatedEngine):
+def replication_service(datastore: Datastore, transport: GrpcTransport) -> RaftService | None:
+    """Returns the receiver of the datastore's messages, or None if it sends none."""
+    datastore = _in_use(datastore)
+    if not isinstance(datastore, EmbeddedDatastore):
         return None
-    return RaftService(engine, transport)
+    return RaftService(datastore, transport)
 
 
 def peer_node_id() -> str:
@@ -119,10 +121,10 @@ def peer_node_id() -> str:
     return caller.forwarded_by or caller.id
 
 
-async def rotate_data_key(engine: ConsensusEngine) -> bool:
+async def rotate_data_key(datastore: Datastore) -> bool:
     """Replaces the key that encrypts this manager's own copy of the state. Returns False if it has no such copy."""
-    engine = _in_use(engine)
-    if isinstance(engine, ReplicatedEngine):
-        await engine.rotate_data_key()
+    datastore = _in_use(datastore)
+    if isinstance(datastore, EmbeddedDatastore):
+        await datastore.rotate_data_key()
         return True
     return False
