@@ -381,7 +381,7 @@ def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
 
 
 def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
-    if any(copy.is_held for copy in copies):
+    if any(copy.is_locked for copy in copies):
         raise FailedPrecondition(what, "it is being moved or restored", "try again when that has finished")
     if tasks := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
         why = f"it is used by {first_few(tasks, _TASKS_SHOWN)}"

@@ -654,7 +654,7 @@ class LocalVolume(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     NEEDED_BY_FIELD_NUMBER: _builtins.int
-    IS_HELD_FIELD_NUMBER: _builtins.int
+    IS_LOCKED_FIELD_NUMBER: _builtins.int
     IS_MISSING_FIELD_NUMBER: _builtins.int
     IS_UNSEEN_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -681,7 +681,7 @@ class LocalVolume(_message.Message):
     """Its data is in the node's pool."""
     state: _types_pb2.VolumeCopyState.ValueType
     """The manager sets the remaining fields. The state is unspecified for a volume that ties no task to its node."""
-    is_held: _builtins.bool
+    is_locked: _builtins.bool
     """A move or an import is using it."""
     is_missing: _builtins.bool
     """It is on record, but not on the node's disk. The node sets this too, if it lacks the subvolume."""
@@ -735,7 +735,7 @@ class LocalVolume(_message.Message):
         state: _types_pb2.VolumeCopyState.ValueType = ...,
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         needed_by: _abc.Iterable[_builtins.str] | None = ...,
-        is_held: _builtins.bool = ...,
+        is_locked: _builtins.bool = ...,
         is_missing: _builtins.bool = ...,
         is_unseen: _builtins.bool = ...,
         last_backup_unix_ms: _builtins.int = ...,
@@ -746,7 +746,7 @@ class LocalVolume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "needed_by", b"needed_by", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_locked", b"is_locked", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "needed_by", b"needed_by", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015

@@ -2614,7 +2614,7 @@ class VolumeCopy(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     IS_SHARED_FIELD_NUMBER: _builtins.int
-    HOLD_FIELD_NUMBER: _builtins.int
+    LOCK_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     STALE_BELOW_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
@@ -2654,7 +2654,7 @@ class VolumeCopy(_message.Message):
         """The replicas that this copy belongs to. Only the first entry outlives its service."""
 
     @_builtins.property
-    def hold(self) -> Global___VolumeHold:
+    def lock(self) -> Global___VolumeLock:
         """Set while a move or an import needs the copy for itself."""
 
     @_builtins.property
@@ -2679,7 +2679,7 @@ class VolumeCopy(_message.Message):
         state: _types_pb2.VolumeCopyState.ValueType = ...,
         replicas: _abc.Iterable[Global___VolumeReplicas] | None = ...,
         is_shared: _builtins.bool = ...,
-        hold: Global___VolumeHold | None = ...,
+        lock: Global___VolumeLock | None = ...,
         generation: _builtins.int = ...,
         stale_below: _builtins.int = ...,
         node_name: _builtins.str = ...,
@@ -2690,9 +2690,9 @@ class VolumeCopy(_message.Message):
         conversion_failure: _backups_pb2.LastingFailure | None = ...,
         is_unconfirmed: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "hold", b"hold", "left_by", b"left_by", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "hold", b"hold", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2794,7 +2794,7 @@ class VolumeReplicas(_message.Message):
 Global___VolumeReplicas: _TypeAlias = VolumeReplicas  # noqa: Y015
 
 @_typing.final
-class VolumeHold(_message.Message):
+class VolumeLock(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
@@ -2807,7 +2807,7 @@ class VolumeHold(_message.Message):
     target_node_id: _builtins.str
     """The node that gets the new data. Empty for an import to this copy's node."""
     is_new: _builtins.bool
-    """The record was created only for this hold, and is dropped if the import fails."""
+    """The record was created only for this lock, and is dropped if the import fails."""
     is_import: _builtins.bool
     """The new data comes from an archive."""
     backup_time_unix_ms: _builtins.int
@@ -2830,7 +2830,7 @@ class VolumeHold(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VolumeHold: _TypeAlias = VolumeHold  # noqa: Y015
+Global___VolumeLock: _TypeAlias = VolumeLock  # noqa: Y015
 
 @_typing.final
 class Notifications(_message.Message):

@@ -97,7 +97,7 @@ def _conversion(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProb
         summary += ", so it has no standby"
     about = replace(about, summary=summary)
     node = snapshot.node_name(copy.node_id)
-    if copy.HasField("hold"):
+    if copy.HasField("lock"):
         return replace(
             about, cause=f"it is being copied on {node}", advice="The tasks that mount it start again afterwards."
         )

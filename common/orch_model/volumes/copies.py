@@ -75,6 +75,6 @@ def copy_state(volume: LocalVolume) -> str:
     """Returns the state of a copy (docs/reference/volumes.md), or "-" if the volume ties no task to its node."""
     if volume.is_missing:
         return "missing"
-    if volume.is_held:
-        return "held"
+    if volume.is_locked:
+        return "locked"
     return enum_word(VolumeCopyState, volume.state).replace("_", "-") if volume.state else "-"

@@ -96,7 +96,7 @@ def _conversion_obstacle(reader: StoreReader, copy: VolumeCopy) -> str:
     if not copy.is_subvolume and (problem := pool_problem(reader.get(Node, copy.node_id) or Node())):
         where = f"volume {copy.volume} is on {node_name(reader, copy.node_id)}, which has no btrfs"
         return f"{where} ({problem}); it stays a plain directory until you fix that, or move the volume"
-    if copy.HasField("conversion_failure") and not copy.HasField("hold"):
+    if copy.HasField("conversion_failure") and not copy.HasField("lock"):
         return f"the conversion of volume {copy.volume} has failed: {copy.conversion_failure.why}; see orch status"
     return ""
 

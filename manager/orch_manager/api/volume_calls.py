@@ -31,9 +31,9 @@ from orch_manager.state.volume_copies import (
     copies_of,
     copy_on,
     has_current_copy,
-    held_copies,
     kept_copies,
     known_state,
+    locked_copies,
     lost_copies,
     node_name,
     record_created,
@@ -78,7 +78,7 @@ class VolumeCalls:
 
         Raises:
             OrchError: a new volume's options are invalid, are not allowed or differ from the existing ones, or
-                the copy to be removed is held or must be kept.
+                the copy to be removed is locked or must be kept.
         """
         await self._prepare(call, nodes)
         failures = await self._protect_kept_copies(call, nodes)
@@ -96,7 +96,7 @@ class VolumeCalls:
             return None
         for copy in lost_copies(self._store, name):
             if node in (copy.node_id, copy.node_name):
-                self._check_not_held(name, self._store.all(Node))
+                self._check_not_locked(name, self._store.all(Node))
                 await self._record_removals({copy.node_id: [name]})
                 self._give_up_snapshots(name)
                 response = NodeResponse(node_id=copy.node_id, node_hostname=copy.node_name)
@@ -130,15 +130,15 @@ class VolumeCalls:
                 await self._store.read_barrier()  # a new leader may not have applied the latest services yet
         if call.HasField("volume_prune"):
             call.volume_prune.team = current_call().caller.team
-            held = {copy.volume for copy in held_copies(self._store)}
+            locked = {copy.volume for copy in locked_copies(self._store)}
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
-            call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
+            call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | locked | kept
             on_btrfs = self._store.find(VolumeCopy, btrfs=True)
             call.volume_prune.keep.extend(copy.volume for copy in on_btrfs if copy.standby.snapshot_id)
         if call.HasField("volume_remove"):
             call.volume_remove.is_local = False
             call.volume_remove.team = current_call().caller.team
-            self._check_not_held(call.volume_remove.name, nodes)
+            self._check_not_locked(call.volume_remove.name, nodes)
         if call.HasField("volume_create"):
             await self._prepare_creation(call.volume_create, nodes)
 
@@ -231,9 +231,9 @@ class VolumeCalls:
             return [f"node {name} did not respond, so any anonymous volumes remain; run orch volume prune later"]
         return []
 
-    def _check_not_held(self, name: str, nodes: Sequence[Node]) -> None:
-        for copy in held_copies(self._store):
-            if copy.volume == name and any(node.id in (copy.node_id, copy.hold.target_node_id) for node in nodes):
+    def _check_not_locked(self, name: str, nodes: Sequence[Node]) -> None:
+        for copy in locked_copies(self._store):
+            if copy.volume == name and any(node.id in (copy.node_id, copy.lock.target_node_id) for node in nodes):
                 why = f"its copy on {node_name(self._store, copy.node_id)} is being moved or restored"
                 raise FailedPrecondition(f"cannot remove the volume {name}", why, "try again when that has finished")
 

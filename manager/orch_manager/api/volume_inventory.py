@@ -135,7 +135,7 @@ class VolumeInventory:
             if (below, is_kept) == (volume.stale_below, volume.is_kept):
                 continue
             # The note for the target of a move could arrive after the new data.
-            if any(other.hold.target_node_id == node_id for other in volume_copies.copies_of(self._store, copy.volume)):
+            if any(other.lock.target_node_id == node_id for other in volume_copies.copies_of(self._store, copy.volume)):
                 continue
             call = VolumeMarkStaleCall(name=volume.name, below=below, is_kept=is_kept)
             with suppress(OrchError):
@@ -164,7 +164,7 @@ def _writes(
     # A node may have swapped in new data for a leader that was replaced before it could record that.
     for volume in listed.volumes:
         copy = before.get(volume.name)
-        if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("hold"):
+        if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("lock"):
             writes.append(partial(volume_copies.record_form, stored=copy, is_subvolume=volume.is_subvolume))
     return writes
 
@@ -177,7 +177,7 @@ def _differences(
     removed = set(listed.removed)
     gone = []
     for name, copy in recorded.items():
-        if name in present or copy.HasField("hold"):
+        if name in present or copy.HasField("lock"):
             continue
         is_explained = name in removed or copy.state == UNUSED or is_pruned(name)
         if is_explained:

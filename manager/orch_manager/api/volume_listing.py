@@ -31,7 +31,7 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     is_sent = has_standby(reader, copy)
     volume.standby_node = node_name(reader, copy.standby.node_id) if is_sent else ""
     volume.standby_unix_ms = copy.standby.taken_at_unix_ms if is_sent else 0
-    volume.is_held = copy.HasField("hold")
+    volume.is_locked = copy.HasField("lock")
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]
     running = {task.rpartition(".")[0] for task in volume.used_by}  # a global task has its node's ID as its slot

@@ -51,9 +51,9 @@ class Group:
 
 
 def are_current(reader: StoreReader, node_id: str, generations: Mapping[str, int]) -> bool:
-    """Returns whether a node's copies are the only usable ones, have these generations, and are not held."""
+    """Returns whether a node's copies are the only usable ones, have these generations, and are not locked."""
     for volume, generation in generations.items():
-        copies = [copy for copy in usable_copies(reader, volume) if not copy.HasField("hold")]
+        copies = [copy for copy in usable_copies(reader, volume) if not copy.HasField("lock")]
         if [(copy.node_id, copy.generation) for copy in copies] != [(node_id, generation)]:
             return False
     return True

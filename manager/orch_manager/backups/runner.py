@@ -151,10 +151,10 @@ class BackupRunner:
         return wait_ms
 
     def _must_wait(self, record: BackupRecord) -> bool:
-        """Returns whether a transfer holds a volume, or its node is down and that is already on record."""
+        """Returns whether a transfer has locked a volume, or its node is down and that is already on record."""
         for copy in usable_copies(self._store, volume_of(record.id)):
             is_down = not node_is_up(self._store.get(Node, copy.node_id))
-            if copy.HasField("hold") or (is_down and record.HasField("failure")):
+            if copy.HasField("lock") or (is_down and record.HasField("failure")):
                 return True
         return False
 

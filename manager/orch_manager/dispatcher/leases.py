@@ -155,7 +155,7 @@ class Leases:
         for volume in sorted({*request.marked, *new}):
             copy = copy_on(self._store, volume, node_id) or VolumeCopy()
             may_go = volume in unleased and volume not in wanted
-            if volume in self._stopped or copy.hold.is_failover:
+            if volume in self._stopped or copy.lock.is_failover:
                 continue
             if known_state(copy) == CURRENT:
                 (answer.lifted if may_go else answer.renewed).append(volume)
@@ -234,7 +234,7 @@ class Leases:
     async def end(self, volumes: Collection[str]) -> AsyncIterator[None]:
         """Stops the renewals, and enters the block when no task that mounts a leased copy can answer any more.
 
-        The block must write a hold with `is_failover` before it switches. Renewals resume when both have ended.
+        The block must write a lock with `is_failover` before it switches. Renewals resume when both have ended.
 
         Raises:
             Unavailable: this manager has lost its leadership.

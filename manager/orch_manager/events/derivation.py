@@ -208,7 +208,7 @@ class EventDeriver:
             yield from self._copy_facts(old if isinstance(old, VolumeCopy) else VolumeCopy(), new)
             return
         if isinstance(old, VolumeCopy):
-            if old.state == LOST and old.HasField("hold"):
+            if old.state == LOST and old.HasField("lock"):
                 yield self._transfer_fact(old)
             elif old.state == LOST:
                 yield _Fact(CHANGE, "no longer awaited", f"its lost copy on {old.node_name} was replaced or given up")
@@ -233,9 +233,9 @@ class EventDeriver:
 
     def _copy_facts(self, old: VolumeCopy, new: VolumeCopy) -> Iterator[_Fact]:
         node = self._node_name(new.node_id)
-        # A transfer that fails ends its hold without changing the copy.
+        # A transfer that fails ends its lock without changing the copy.
         has_switched = new.generation > old.generation or (new.state != old.state and new.state in REPLACED)
-        if old.HasField("hold") and not new.HasField("hold") and has_switched:
+        if old.HasField("lock") and not new.HasField("lock") and has_switched:
             yield self._transfer_fact(old)
         if new.state == LOST != old.state:
             yield _Fact(FAILURE, "lost", f"its node {new.node_name} was removed")
@@ -256,21 +256,21 @@ class EventDeriver:
         if new.HasField("failure") and not old.HasField("failure"):
             yield _Fact(FAILURE, "standby failing", new.failure.why)
 
-    def _transfer_fact(self, held: VolumeCopy) -> _Fact:
-        hold = held.hold
-        target = self._node_name(hold.target_node_id or held.node_id)
-        if hold.is_failover:
-            source = held.node_name or self._node_name(held.node_id)
-            moment = backup_time(hold.backup_time_unix_ms)
+    def _transfer_fact(self, locked: VolumeCopy) -> _Fact:
+        lock = locked.lock
+        target = self._node_name(lock.target_node_id or locked.node_id)
+        if lock.is_failover:
+            source = locked.node_name or self._node_name(locked.node_id)
+            moment = backup_time(lock.backup_time_unix_ms)
             return _Fact(WARNING, FAILED_OVER, f"from {source} to {target}, with the data as of {moment}")
-        if hold.backup_time_unix_ms:
-            return _Fact(CHANGE, "restored", f"on {target}, as of {backup_time(hold.backup_time_unix_ms)}")
-        if hold.is_import:
+        if lock.backup_time_unix_ms:
+            return _Fact(CHANGE, "restored", f"on {target}, as of {backup_time(lock.backup_time_unix_ms)}")
+        if lock.is_import:
             return _Fact(CHANGE, "imported", f"to {target}")
-        if not hold.target_node_id:
-            form = "a plain directory" if held.is_subvolume else "btrfs"
+        if not lock.target_node_id:
+            form = "a plain directory" if locked.is_subvolume else "btrfs"
             return _Fact(CHANGE, "converted", f"to {form} on {target}")
-        return _Fact(CHANGE, "moved", f"from {self._node_name(held.node_id)} to {target}")
+        return _Fact(CHANGE, "moved", f"from {self._node_name(locked.node_id)} to {target}")
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:
         release = new.current

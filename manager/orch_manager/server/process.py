@@ -235,7 +235,7 @@ class Manager:
             ids=self._ids,
             extra_services={
                 "managers": reconciler.run,
-                "volume-holds": transfers.holds.release_abandoned,
+                "volume-locks": transfers.volume_locks.release_abandoned,
                 "volume-conversions": transfers.conversions.run,
                 "volume-inventory": inventory.run,
                 "image-copies": image_copies.run,

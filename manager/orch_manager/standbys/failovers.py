@@ -57,7 +57,7 @@ def _copy_refusal(reader: StoreReader, copy: VolumeCopy) -> str:
     if not copy.is_leased:
         node = node_name(reader, copy.node_id)
         return f"{node} had no lease for {copy.volume} when it was last heard, so its tasks may still be serving"
-    return f"{copy.volume} is being moved or restored" if copy.HasField("hold") else ""
+    return f"{copy.volume} is being moved or restored" if copy.HasField("lock") else ""
 
 
 class AutomaticFailovers:
@@ -145,7 +145,7 @@ class AutomaticFailovers:
 
         `decided` collects this round's reasons by volume, so that each group is searched once.
         """
-        if copy.volume in self._running or copy.hold.is_failover:
+        if copy.volume in self._running or copy.lock.is_failover:
             return self._failures.get(copy.id, "")
         if copy.volume not in decided:
             try:

@@ -74,7 +74,7 @@ def record_standby(transaction: Transaction, group: StandbyGroup, standby: Volum
     """Records a snapshot that has arrived.
 
     Raises:
-        FailedPrecondition: a copy is held, or has been replaced since the group was read.
+        FailedPrecondition: a copy is locked, or has been replaced since the group was read.
     """
     if not group.is_current(transaction):
         what = f"cannot record the standby of {', '.join(group.volumes)}"
@@ -86,7 +86,10 @@ def record_standby(transaction: Transaction, group: StandbyGroup, standby: Volum
 
 
 def record_failure(transaction: Transaction, group: StandbyGroup, failure: LastingFailure) -> None:
-    """Records why an attempt has failed, unless the copies are held or replaced. The last snapshot stays on record."""
+    """Records why an attempt has failed, unless the copies are locked or replaced.
+
+    The last snapshot stays on record.
+    """
     if not group.is_current(transaction):
         return
     for stored in filter(None, (copy_on(transaction, volume, group.node_id) for volume in group.volumes)):

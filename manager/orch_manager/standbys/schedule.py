@@ -69,11 +69,11 @@ def due_ms(reader: StoreReader, copy: VolumeCopy, now_ms: int, lead_ms: int) -> 
 
 
 def is_available(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a copy alone has the volume's data, and is neither held nor on a node that is down or leaving."""
+    """Returns whether a copy alone has the volume's data, is not locked, and its node is not down or leaving."""
     node = reader.get(Node, copy.node_id)
     is_alone = [each.id for each in usable_copies(reader, copy.volume)] == [copy.id]
     is_running = node is not None and node_is_up(node) and not node.description.stop_reason
-    return is_alone and is_running and not copy.HasField("hold")
+    return is_alone and is_running and not copy.HasField("lock")
 
 
 def has_lost_its_key(reader: StoreReader, copy: VolumeCopy) -> bool:

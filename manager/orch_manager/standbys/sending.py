@@ -40,7 +40,7 @@ async def send_snapshot(
 
     Args:
         streams: those of the caller's transfer.
-        group: the copies. They may be held, and their tasks may run or not.
+        group: the copies. They may be locked, and their tasks may run or not.
         target: the ID of the receiving node.
         what: the first part of error messages.
         in_full: use no parent.

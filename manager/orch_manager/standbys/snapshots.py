@@ -59,7 +59,7 @@ def unneeded(reader: StoreReader, volume: str, node_id: str, snapshot_ids: Itera
 def is_safe_without_old_snapshots(reader: StoreReader, volume: str) -> bool:
     """Returns whether a volume's data is on a node that is up, and so is its standby if it should have one."""
     copies = usable_copies(reader, volume)
-    if len(copies) != 1 or copies[0].HasField("hold") or not _is_present(reader, copies[0].node_id):
+    if len(copies) != 1 or copies[0].HasField("lock") or not _is_present(reader, copies[0].node_id):
         return False
     if policies_of(reader, volume).standby_ms or copies[0].standby.snapshot_id:
         return _is_present(reader, copies[0].standby.node_id)

@@ -40,8 +40,8 @@ async def _remove(store: Store, calls: NodeCallClient, copy: VolumeCopy) -> None
     for found in (each for each in listing.volume_list.volumes if each.name == copy.volume):
         # The node's own note shows that no import or move has put other data there since.
         is_stale = found.stale_below and actual_state(store, copy.node_id, found) == STALE
-        is_held = any(other.HasField("hold") for other in copies_of(store, copy.volume))
-        if not is_stale or is_held:
+        is_locked = any(other.HasField("lock") for other in copies_of(store, copy.volume))
+        if not is_stale or is_locked:
             return
         result = await calls.ask(copy.node_id, NodeCall(volume_remove=VolumeRemoveCall(name=copy.volume)))
         if result.HasField("error"):

@@ -28,7 +28,7 @@ from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeHold, VolumeReplicas
+from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeLock, VolumeReplicas
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import VolumeCopyState
 from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
@@ -175,9 +175,9 @@ def require_deletable(
         raise FailedPrecondition(what, *keep_refusal(volume, node_name(reader, node_id), state))
 
 
-def held_copies(reader: StoreReader) -> list[VolumeCopy]:
-    """Returns the copies that a move or an import holds."""
-    return reader.find(VolumeCopy, held=True)
+def locked_copies(reader: StoreReader) -> list[VolumeCopy]:
+    """Returns the copies that a move or an import has locked."""
+    return reader.find(VolumeCopy, locked=True)
 
 
 def replica_names(replicas: Iterable[VolumeReplicas]) -> list[str]:
@@ -196,9 +196,9 @@ def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
 
 
 def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
-    """Returns whether a copy that a task mounts on its node is held, replaced or orphaned."""
+    """Returns whether a copy that a task mounts on its node is locked, replaced or orphaned."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
-    return any(copy is not None and (copy.state in OUT_OF_USE or copy.HasField("hold")) for copy in copies)
+    return any(copy is not None and (copy.state in OUT_OF_USE or copy.HasField("lock")) for copy in copies)
 
 
 def is_at_limit(reader: StoreReader, team: str) -> bool:
@@ -307,8 +307,8 @@ def record_created(
 def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> None:
     """Records a copy that was found on a node's disk. It does not displace the copies that are on record."""
     copy = _editable(transaction, found.name, node_id)
-    held = (other for other in copies_of(transaction, found.name) if other.HasField("hold"))
-    if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
+    locked = (other for other in copies_of(transaction, found.name) if other.HasField("lock"))
+    if copy.state != UNUSED or any(node_id in (other.node_id, other.lock.target_node_id) for other in locked):
         return
     if transaction.get(VolumeCopy, copy.id) is None:
         copy.is_unconfirmed = True
@@ -355,7 +355,7 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
     for stored in transaction.find(VolumeCopy, node_id=old_node_id):
         copy = copy_of(stored)
         copy.id, copy.node_id = _copy_id(copy.volume, new_node_id), new_node_id
-        copy.ClearField("hold")
+        copy.ClearField("lock")
         copy.is_leased = False  # until the new node has reported its fences
         transaction.delete(VolumeCopy, stored.id)
         transaction.create(copy)
@@ -371,7 +371,7 @@ def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
     lost = copy_of(copy)
     lost.state = LOST
     lost.node_name = node_name
-    lost.ClearField("hold")
+    lost.ClearField("lock")
     lost.ClearField("stale_below")
     return lost
 
@@ -409,30 +409,30 @@ def without_service(copy: VolumeCopy, service_name: str) -> VolumeCopy:
 # ---- moves and restores ------------------------------------------------------------------------------
 
 
-def hold(transaction: Transaction, volume: str, node_id: str, wanted: VolumeHold) -> None:
-    """Holds a node's copy for an operation, or renews the hold. No task is assigned to it, or to the move's target.
+def lock(transaction: Transaction, volume: str, node_id: str, wanted: VolumeLock) -> None:
+    """Locks a node's copy for an operation, or renews the lock. No task is assigned to it, or to the move's target.
 
-    A node without a copy gets an unused one, so that an import can hold it.
+    A node without a copy gets an unused one, so that an import can lock it.
 
     Raises:
-        FailedPrecondition: another operation holds the copy or the target's copy, or moves a copy to either node.
+        FailedPrecondition: another operation has locked the copy or the target's copy, or moves a copy to either node.
     """
     nodes = {node_id, wanted.target_node_id} - {""}
     for other in copies_of(transaction, volume):
-        is_foreign = other.HasField("hold") and other.hold.operation_id != wanted.operation_id
-        if is_foreign and not nodes.isdisjoint((other.node_id, other.hold.target_node_id)):
+        is_foreign = other.HasField("lock") and other.lock.operation_id != wanted.operation_id
+        if is_foreign and not nodes.isdisjoint((other.node_id, other.lock.target_node_id)):
             why = f"its copy on {node_name(transaction, other.node_id)} is being moved or restored"
             raise FailedPrecondition(f"cannot use the volume {volume}", why, "try again when that has finished")
     copy = _editable(transaction, volume, node_id)
-    copy.hold.CopyFrom(wanted)
+    copy.lock.CopyFrom(wanted)
     _save(transaction, copy)
 
 
 def release(transaction: Transaction, volume: str, node_id: str, operation_id: str) -> None:
-    """Ends an operation's hold and changes nothing else. Does nothing if the operation has no hold."""
+    """Ends an operation's lock and changes nothing else. Does nothing if the operation has no lock."""
     copy = _editable(transaction, volume, node_id)
-    if copy.HasField("hold") and copy.hold.operation_id == operation_id:
-        copy.ClearField("hold")
+    if copy.HasField("lock") and copy.lock.operation_id == operation_id:
+        copy.ClearField("lock")
         _save(transaction, copy)
 
 
@@ -445,7 +445,7 @@ def record_restored(
     is_contained: bool = False,
     is_subvolume: bool | None = None,
 ) -> None:
-    """Makes a node's copy current after it was filled from elsewhere, and ends the holds on the copies involved.
+    """Makes a node's copy current after it was filled from elsewhere, and ends the locks on the copies involved.
 
     If the volume was lost, it no longer is.
 
@@ -467,7 +467,7 @@ def record_restored(
     new.generation = max(new.generation + 1, new.stale_below)
     if is_subvolume is not None:
         new.is_subvolume = is_subvolume
-    new.ClearField("hold")
+    new.ClearField("lock")
     new.ClearField("standby")
     new.ClearField("conversion_failure")
     for old in replaced:
@@ -475,7 +475,7 @@ def record_restored(
             _add_slots(new, entry.service_name, entry.slots)
         old.state = STALE if is_contained else DIVERGED
         old.ClearField("replicas")
-        old.ClearField("hold")
+        old.ClearField("lock")
         old.ClearField("standby")
         _save(transaction, old)
     _end_loss(transaction, new)

@@ -95,7 +95,7 @@ def test_changes_during_the_outage_apply(change: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["held", "stale"])
+@pytest.mark.parametrize("change", ["locked", "stale"])
 def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> None:
     """A move or a restore during the outage stops the task, although its replacement has no node yet."""
 
@@ -107,8 +107,8 @@ def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> Non
 
         def write(transaction: Transaction) -> None:
             copy = transaction.edit(VolumeCopy, "node0/data")
-            if change == "held":
-                copy.hold.operation_id = "import"
+            if change == "locked":
+                copy.lock.operation_id = "import"
             else:
                 copy.state = STALE
             transaction.update(copy)

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from orch_manager.api.volume_transfers.transfer import Transfer
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, copies_of, held_copies
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, copies_of, locked_copies
 from orch_manager.store.changes import Event
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
@@ -249,7 +249,7 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
             await ops.ChangeLeader().run(world)
         source.connected = target.connected = True
         await asyncio.sleep(90)
-        assert not held_copies(world.store)
+        assert not locked_copies(world.store)
         holder = source if has_failed else target
         assert current(world).node_id == current(world, LOGS).node_id == holder.node_id
         assert serves(holder)

@@ -152,10 +152,10 @@ async def test_renewals_resume_after_a_failed_failover(harness: LeaseHarness) ->
 
 @simulated
 async def test_a_manual_failover_waits_for_a_node_that_still_asks(harness: LeaseHarness) -> None:
-    """After that, its hold alone keeps the renewals away, even from another leader."""
+    """After that, its lock alone keeps the renewals away, even from another leader."""
     async with harness.leases.end([VOLUME]):
         assert not harness.answers()
-        await harness.edit(VolumeCopy, harness.copy.id, lambda copy: setattr(copy.hold, "is_failover", True))
+        await harness.edit(VolumeCopy, harness.copy.id, lambda copy: setattr(copy.lock, "is_failover", True))
     harness.elect()
     harness.connect()
     await asyncio.sleep(20)

@@ -24,10 +24,10 @@ async def test_a_restore_ends_the_backoff_of_rejected_tasks(cluster: SimulatedCl
         transaction.update(task)
 
     await cluster.store.update(reject, reason="test")
-    holds = cluster.manager.control.transfers.holds
+    volume_locks = cluster.manager.control.transfers.volume_locks
     plan = Plan("cannot restore", ("data",), "node2", "node2", force=True, is_import=True)
-    with holds.operation() as operation_id:
-        await holds.take(plan, operation_id)
-        await holds.switch(plan, operation_id, is_source_empty=False)
+    with volume_locks.operation() as operation_id:
+        await volume_locks.take(plan, operation_id)
+        await volume_locks.switch(plan, operation_id, is_source_empty=False)
     await asyncio.sleep(5)
     assert [task.status.state for task in tasks(cluster)] == [task_states.RUNNING]

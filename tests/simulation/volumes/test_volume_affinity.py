@@ -11,14 +11,14 @@ from orch_manager.state.volume_copies import (
     CURRENT,
     ORPHANED,
     STALE,
-    hold,
+    lock,
     record_restored,
     stays_with_volumes,
 )
 from orch_manager.store.transaction import Transaction
 from orch_model.services.vacancies import is_unplaced
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
-from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeHold
+from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeLock
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER, NodeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, PUBLISH_MODE_HOST
 from orch_rpc.errors import FailedPrecondition
@@ -229,11 +229,11 @@ async def test_a_job_owns_no_copy(cluster: SimulatedCluster) -> None:
 
 @simulated
 async def test_a_move_switches_in_one_write(cluster: SimulatedCluster) -> None:
-    """Tasks wait for a held copy and then follow it. Nothing is assigned to the stale one."""
-    wanted = VolumeHold(operation_id="move", target_node_id="node1")
-    await cluster.store.update(lambda tx: hold(tx, "data", "node2", wanted), reason="hold")
+    """Tasks wait for a locked copy and then follow it. Nothing is assigned to the stale one."""
+    wanted = VolumeLock(operation_id="move", target_node_id="node1")
+    await cluster.store.update(lambda tx: lock(tx, "data", "node2", wanted), reason="lock")
     with pytest.raises(FailedPrecondition, match="being moved"):
-        await cluster.store.update(lambda tx: hold(tx, "data", "node1", VolumeHold(operation_id="other")), reason="")
+        await cluster.store.update(lambda tx: lock(tx, "data", "node1", VolumeLock(operation_id="other")), reason="")
     cluster.agents[2].end_programs(task_states.FAILED)
     await asyncio.sleep(10)
     assert tasks(cluster)[0].status.message == "waiting: volume data is being moved from node2 to node1"

@@ -1,4 +1,4 @@
-"""The leader's part of moves and imports: checks, stopping and restarting tasks, and abandoned holds."""
+"""The leader's part of moves and imports: checks, stopping and restarting tasks, and abandoned locks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.archives import Import
-from orch_manager.api.volume_transfers.holds import Holds
+from orch_manager.api.volume_transfers.locks import VolumeLocks
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state import task_states
@@ -25,8 +25,8 @@ from support.simulation.volume_harness import database, deploy, places, simulate
 MOVE = Plan("cannot move", ("data",), "node2", "node1", force=False)
 
 
-def holds(cluster: SimulatedCluster) -> Holds:
-    return cluster.manager.control.transfers.holds
+def volume_locks(cluster: SimulatedCluster) -> VolumeLocks:
+    return cluster.manager.control.transfers.volume_locks
 
 
 def states(cluster: SimulatedCluster, volume: str = "data") -> dict[str, int]:
@@ -39,8 +39,8 @@ def running(cluster: SimulatedCluster) -> list[tuple[str, str]]:
 
 
 async def move(cluster: SimulatedCluster) -> None:
-    with holds(cluster).operation() as operation:
-        for step in (holds(cluster).take, holds(cluster).prepare_switch, holds(cluster).switch):
+    with volume_locks(cluster).operation() as operation:
+        for step in (volume_locks(cluster).take, volume_locks(cluster).prepare_switch, volume_locks(cluster).switch):
             await step(MOVE, operation)
             await asyncio.sleep(5)
 
@@ -58,13 +58,13 @@ async def test_every_kind_of_task_stops_and_follows_the_data(cluster: SimulatedC
     names = sorted(["shop_db", *(spec.annotations.name for spec in (job, service))])
     assert running(cluster) == [(name, "node2") for name in names]
     versions = [each.spec_version for each in cluster.store.all(Service)]
-    with holds(cluster).operation() as operation:
-        await holds(cluster).take(MOVE, operation)
+    with volume_locks(cluster).operation() as operation:
+        await volume_locks(cluster).take(MOVE, operation)
         await asyncio.sleep(600)
         assert not running(cluster)
         assert "is being moved" in tasks(cluster)[0].status.message
-        await holds(cluster).prepare_switch(MOVE, operation)
-        await holds(cluster).switch(MOVE, operation)
+        await volume_locks(cluster).prepare_switch(MOVE, operation)
+        await volume_locks(cluster).switch(MOVE, operation)
     await asyncio.sleep(5)
     assert running(cluster) == [(name, "node1") for name in names]
     assert states(cluster) == {"node1": CURRENT, "node2": STALE}
@@ -75,27 +75,27 @@ async def test_every_kind_of_task_stops_and_follows_the_data(cluster: SimulatedC
 @simulated
 async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> None:
     """What the target may have received by then is stale, and a second move has to wait for the first."""
-    with holds(cluster).operation() as operation:
-        await holds(cluster).take(MOVE, operation)
-        with holds(cluster).operation() as other, pytest.raises(FailedPrecondition, match="is being moved"):
-            await holds(cluster).take(MOVE, other)
-        await holds(cluster).prepare_switch(MOVE, operation)
+    with volume_locks(cluster).operation() as operation:
+        await volume_locks(cluster).take(MOVE, operation)
+        with volume_locks(cluster).operation() as other, pytest.raises(FailedPrecondition, match="is being moved"):
+            await volume_locks(cluster).take(MOVE, other)
+        await volume_locks(cluster).prepare_switch(MOVE, operation)
     await cluster.converge(within_s=5)
     assert places(cluster) == ["node2"]
     assert states(cluster) == {"node1": STALE, "node2": CURRENT}
 
 
 @simulated
-async def test_a_new_leader_releases_the_holds_of_the_old_one(cluster: SimulatedCluster) -> None:
+async def test_a_new_leader_releases_the_locks_of_the_old_one(cluster: SimulatedCluster) -> None:
     """The tasks start again without a command, an unfinished import leaves no record, and a late switch fails."""
-    with holds(cluster).operation() as operation:
-        await holds(cluster).take(MOVE, operation)
-        await holds(cluster).take(Plan("cannot import", ("new",), "node0", "node0", force=False), operation)
+    with volume_locks(cluster).operation() as operation:
+        await volume_locks(cluster).take(MOVE, operation)
+        await volume_locks(cluster).take(Plan("cannot import", ("new",), "node0", "node0", force=False), operation)
         await cluster.stop()
         await cluster.start()
         await cluster.converge(within_s=10)
         with pytest.raises(FailedPrecondition, match="the leader has changed"):
-            await holds(cluster).switch(MOVE, operation)
+            await volume_locks(cluster).switch(MOVE, operation)
     assert places(cluster) == ["node2"]
     assert not states(cluster, "new")
 
@@ -105,8 +105,11 @@ async def test_an_import_is_refused_if_the_data_has_left_during_the_upload(clust
     """It would otherwise succeed with a copy that nothing uses. The same holds if the volume was new."""
     await move(cluster)
     for node in ("node2", "node0"):
-        with holds(cluster).operation() as operation, pytest.raises(FailedPrecondition, match="repeat the command"):
-            await holds(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+        with (
+            volume_locks(cluster).operation() as operation,
+            pytest.raises(FailedPrecondition, match="repeat the command"),
+        ):
+            await volume_locks(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
 
 
 @simulated
@@ -127,8 +130,8 @@ async def test_a_task_that_may_run_anywhere_follows_a_move(cluster: SimulatedClu
     spec = database()
     spec.task.placement.ignore_volume_location = True
     await deploy(cluster, spec)
-    with holds(cluster).operation() as operation:
-        await holds(cluster).take(MOVE, operation)
+    with volume_locks(cluster).operation() as operation:
+        await volume_locks(cluster).take(MOVE, operation)
         await asyncio.sleep(5)
     await asyncio.sleep(5)
     assert running(cluster) == [("shop_db", "node2")]
@@ -143,9 +146,11 @@ async def test_a_move_lets_a_polling_proxy_notice(cluster: SimulatedCluster) -> 
     spec.annotations.labels["traefik.enable"] = "true"
     await deploy(cluster, spec)
     assert places(cluster) == ["node2", "node0"]
-    with holds(cluster).operation() as operation:
+    with volume_locks(cluster).operation() as operation:
         for node, awaits_proxy in (("node2", True), ("node0", False)):
-            ((old, _),) = await holds(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+            ((old, _),) = await volume_locks(cluster).take(
+                Plan("cannot import", ("data",), node, node, force=True), operation
+            )
             assert (cluster.store.get(Task, old.id) or old).awaits_proxy == awaits_proxy
 
 

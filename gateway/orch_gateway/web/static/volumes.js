@@ -13,7 +13,7 @@ const COLUMNS = [
 ];
 const LOOKS = {
   current: "fine",
-  held: "change",
+  locked: "change",
   missing: "fail",
   lost: "fail",
   unreachable: "fail",
@@ -40,7 +40,7 @@ function adviceFor({ name, node, state, damage, type, backup, standby }) {
     missing: ["It has vanished from the disk. To restore a backup:", restore],
     lost: ["Its node was removed, and its tasks wait. To restore a backup:", restore],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
-    held: ["A move, a conversion, an import or a restore is using it, and its tasks wait."],
+    locked: ["A move, a conversion, an import or a restore is using it, and its tasks wait."],
   };
   return advice[state] ?? [damage || (type && `It mounts a file system of the type ${type}.`)];
 }

@@ -56,7 +56,7 @@ class _Rules:
             entry = StackVolume(name=volume, node_id=node_id, node=node_name(self._reader, node_id), keep_reason=reason)
             if not reason and copies[node_id].is_unseen:
                 entry.obstacle = "the node is unreachable"
-            elif not reason and any(copy.HasField("hold") for copy in copies_of(self._reader, volume)):
+            elif not reason and any(copy.HasField("lock") for copy in copies_of(self._reader, volume)):
                 entry.obstacle = "it is being moved or restored"
             yield entry
 

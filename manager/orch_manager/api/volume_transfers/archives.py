@@ -119,11 +119,11 @@ class Import(Transfer):
         plan = await self._plan_import(source, target)
         (name,) = plan.volumes
         await self._warn_of_standbys(plan)
-        with self._holds.operation() as operation_id:
+        with self._volume_locks.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 writer = await self._open_writer(stack, plan, calls.VolumeWriteCall(name=name, replace=plan.force))
                 if not plan.force:  # nothing uses it, and nothing should begin to
-                    await self._holds.take(plan, operation_id)
+                    await self._volume_locks.take(plan, operation_id)
                 writer.shown = ImageTransfer(volume=name, peer=self._name(plan.target))
                 await self._streams.send(RelayOutput(ready=True))
                 while (message := await context.read()) is not END_OF_STREAM and not message.input.end_of_data:

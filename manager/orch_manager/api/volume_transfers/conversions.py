@@ -76,11 +76,11 @@ class Conversion(Move):
             return
         plan = Plan(self._what, tuple(copy.volume for copy in copies), node_id, node_id, force=True)
         await self._read(_check_node, plan, copies)
-        with self._holds.operation() as operation_id:
+        with self._volume_locks.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 plan, ends = await self._open_move(stack, plan, [node_id])  # it checks the room
                 await self._read(self._check_moment, plan, copies)  # measuring a large volume takes a while
-                replaced = await self._holds.take(plan, operation_id)
+                replaced = await self._volume_locks.take(plan, operation_id)
                 self._marked = plan.volumes
                 interrupted = LastingFailure(why="it was interrupted", advice="its data is unchanged")
                 await self._record_failure(interrupted)
@@ -241,6 +241,6 @@ def _survey(reader: StoreReader) -> tuple[list[VolumeCopy], list[VolumeCopy]]:
 
 def _may_begin(reader: StoreReader, copy_id: str) -> bool:
     copy = reader.get(VolumeCopy, copy_id)
-    if copy is None or copy.HasField("hold") or not needs_conversion(reader, copy) or _awaits_person(copy):
+    if copy is None or copy.HasField("lock") or not needs_conversion(reader, copy) or _awaits_person(copy):
         return False
     return task_states.node_is_up(reader.get(Node, copy.node_id)) and not any(_releasing(reader, copy))

@@ -182,7 +182,7 @@ class Failover(Move):
     async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> None:
         del answer  # the node is asked again just before the switch
         self._require_consent(plan, copies)
-        with self._holds.operation() as operation_id:
+        with self._volume_locks.operation() as operation_id:
             async with (
                 self._leader.snapshot_locks.hold(plan.what, plan.volumes),
                 self._leader.registry.leases.end(plan.volumes),

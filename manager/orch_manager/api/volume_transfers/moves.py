@@ -116,7 +116,7 @@ class Move(Transfer):
             for kept in filter(None, plan.kept.values()):
                 await self._read(require_room, kept, plan.what)
         plan = replace(plan, subvolumes=await self._subvolumes(volumes, source))
-        with self._holds.operation() as operation_id:
+        with self._volume_locks.operation() as operation_id:
             async with self._leader.snapshot_locks.hold(plan.what, plan.subvolumes), AsyncExitStack() as stack:
                 plan, ends = await self._open_move(stack, plan, targets)
                 if others := ", ".join(volumes[1:]):

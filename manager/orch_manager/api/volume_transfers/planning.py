@@ -70,7 +70,7 @@ class Plan:
     last_snapshot: VolumeStandby | None = None
     #: For each volume whose data on the target is kept, the new volume that gets it. Empty if it has no files.
     kept: Mapping[str, str] = field(default_factory=dict)
-    #: The volumes of a restored group that the source does not have. Their records there only carry the hold.
+    #: The volumes of a restored group that the source does not have. Their records there only carry the lock.
     absent: tuple[str, ...] = ()
 
 

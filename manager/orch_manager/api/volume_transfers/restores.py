@@ -207,7 +207,7 @@ class Restore(Transfer):
 
     async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall]) -> None:
         await self._warn_of_standbys(plans[0])
-        with self._holds.operation() as operation_id:
+        with self._volume_locks.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 opening = partial(self._open_writers, writes=writes, group_id=operation_id)
                 plan, writers = await self._open_first(stack, plans, opening)
@@ -215,7 +215,9 @@ class Restore(Transfer):
                 if plan.source != plan.target:
                     plan = replace(plan, absent=absent)
                 elif absent == plan.volumes and not await self._read(planning.mounting_tasks, absent, plan.target):
-                    await self._holds.take(plan, operation_id)  # a task must not start with an empty volume meanwhile
+                    await self._volume_locks.take(
+                        plan, operation_id
+                    )  # a task must not start with an empty volume meanwhile
                 node = self._name(plan.target)
                 moment = backup_time(plan.backup_time_unix_ms)
                 self._streams.say(f"Restoring {', '.join(plan.volumes)} as of {moment} on {node}")

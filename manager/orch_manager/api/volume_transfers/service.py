@@ -10,7 +10,7 @@ from typing import Any, Final
 from orch_manager.api.volume_transfers.archives import Export, Import
 from orch_manager.api.volume_transfers.conversions import Conversion, Conversions, is_conversion
 from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun, fail_over
-from orch_manager.api.volume_transfers.holds import Holds
+from orch_manager.api.volume_transfers.locks import VolumeLocks
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
 from orch_manager.api.volume_transfers.shutdowns import hand_over_volumes
@@ -55,9 +55,9 @@ class VolumeTransferApi:
     ) -> None:
         self.registry = registry
         self.broker = broker
-        self.holds = Holds(registry.store, registry.ids)
+        self.volume_locks = VolumeLocks(registry.store, registry.ids)
         self.snapshot_locks = SnapshotLocks()
-        self._parts = LeaderParts(registry, broker, node_calls, self.holds, self.snapshot_locks, node_id)
+        self._parts = LeaderParts(registry, broker, node_calls, self.volume_locks, self.snapshot_locks, node_id)
         self.conversions = Conversions(self._parts)
 
     def transfer(self, streams: TransferStreams, request: VolumeTransfer) -> Transfer:

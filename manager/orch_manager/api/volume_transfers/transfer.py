@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_transfers import planning
-from orch_manager.api.volume_transfers.holds import Holds
+from orch_manager.api.volume_transfers.locks import VolumeLocks
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.authorization.lookup import resolve
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -76,7 +76,7 @@ class LeaderParts:
     registry: SessionRegistry
     broker: RelayBroker
     node_calls: NodeCallClient
-    holds: Holds
+    volume_locks: VolumeLocks
     snapshot_locks: SnapshotLocks
     node_id: str
 
@@ -87,7 +87,7 @@ class Transfer(ABC):
     def __init__(self, leader: LeaderParts, streams: TransferStreams, request: VolumeTransfer) -> None:
         self._leader = leader
         self._store = leader.registry.store
-        self._holds = leader.holds
+        self._volume_locks = leader.volume_locks
         self._streams = streams
         self._request = request
         self._kind = request.KIND_MOVE if request.kind == request.KIND_EVACUATE else request.kind
@@ -258,8 +258,8 @@ class Transfer(ABC):
             raise FailedPrecondition(plan.what, why, FORCE_ADVICE)
 
     async def _stop_mounting_tasks(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
-        """Holds the copies, and waits until no process on a reachable node has them mounted."""
-        replaced = await self._holds.take(plan, operation_id)
+        """Locks the copies, and waits until no process on a reachable node has them mounted."""
+        replaced = await self._volume_locks.take(plan, operation_id)
         clock = self._leader.registry.clock
         if replaced:
             self._streams.say(f"Stopping {planning.names([task for task, _ in replaced])}")
@@ -270,7 +270,7 @@ class Transfer(ABC):
             if not using:
                 return replaced
             if any(map(task_states.should_run, using)):  # a node has restarted it while it was disconnected
-                replaced += await self._holds.take(plan, operation_id)
+                replaced += await self._volume_locks.take(plan, operation_id)
             if clock.monotonic_s() - started_s > 2 * max(map(stop_wait_ms, using)) / 1000:
                 raise FailedPrecondition(plan.what, f"{planning.names(using)} does not stop", "check it with orch ps")
             await asyncio.sleep(_POLL_S)
@@ -278,10 +278,10 @@ class Transfer(ABC):
     async def _switch(
         self, plan: Plan, operation_id: str, writers: Sequence[NodeEnd], *, is_source_empty: bool = False
     ) -> None:
-        await self._holds.prepare_switch(plan, operation_id)
+        await self._volume_locks.prepare_switch(plan, operation_id)
         for writer in writers:
             await writer.step()
-        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty, forms=self._forms)
+        await self._volume_locks.switch(plan, operation_id, is_source_empty=is_source_empty, forms=self._forms)
 
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""

@@ -176,19 +176,19 @@ class Affinities:
 
     @cached_property
     def _copies(self) -> list[VolumeCopy]:
-        """The copies that are held or not current. A global service can have a current one on every node."""
+        """The copies that are locked or not current. A global service can have a current one on every node."""
         return [copy for volume in self._volumes for copy in self._nodes.volumes.unusual.get(volume, {}).values()]
 
     @cached_property
-    def held(self) -> dict[str, str]:
+    def locked(self) -> dict[str, str]:
         """What a move or an import is doing, for each node that it involves."""
         found = {}
         for copy in self._copies:
-            if target := copy.hold.target_node_id:
+            if target := copy.lock.target_node_id:
                 path = f"from {self._name(copy.node_id)} to {self._name(target)}"
                 found[copy.node_id] = found[target] = f"volume {copy.volume} is being moved {path}"
-            elif copy.HasField("hold"):
-                verb = "converted" if copy.state == CURRENT and not copy.hold.is_import else "restored"
+            elif copy.HasField("lock"):
+                verb = "converted" if copy.state == CURRENT and not copy.lock.is_import else "restored"
                 found[copy.node_id] = f"volume {copy.volume} is being {verb} on {self._name(copy.node_id)}"
         return found
 
@@ -207,7 +207,7 @@ class Affinities:
             elif copy.state == ORPHANED:
                 use = f"use it: orch volume create --node {node} {copy.volume}"
                 found[copy.node_id] = f"orphaned copy of volume {copy.volume} ({use}; {remove})"
-        return found | self.held
+        return found | self.locked
 
     @cached_property
     def unfit(self) -> dict[str, str]:
@@ -265,10 +265,10 @@ class Affinities:
                 node = self._name(task.node_id)
                 return f"waiting for volume {', '.join(self._volumes)} on {node}: the previous task is still stopping"
             # An import into a new volume has no data to wait for yet.
-            filling = (copy for copy in self._copies if copy.state == UNUSED and copy.HasField("hold"))
-            return next((f"waiting: {self.held[copy.node_id]}" for copy in filling if self._follows_data), "")
+            filling = (copy for copy in self._copies if copy.state == UNUSED and copy.HasField("lock"))
+            return next((f"waiting: {self.locked[copy.node_id]}" for copy in filling if self._follows_data), "")
         if affinity.lost:
-            return f"waiting: {next(iter(self.held.values()), affinity.lost)}"
+            return f"waiting: {next(iter(self.locked.values()), affinity.lost)}"
         if not affinity.node_ids:
             return self._conflict(affinity)
         if is_standalone(task) and len(affinity.node_ids) > 1:
@@ -288,7 +288,7 @@ class Affinities:
 
     def is_temporary(self, task: Task, affinity: Affinity) -> bool:
         """Returns whether the wait may end on its own, because a move, an import or a stopping task finishes."""
-        if self.held or self._awaits_predecessor(task):
+        if self.locked or self._awaits_predecessor(task):
             return True
         leaving = self._nodes.volumes.leaving
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids)
@@ -310,7 +310,7 @@ class Affinities:
         """Returns whether a task that may run anywhere waits for a move or an import, or was restarted by one."""
         copy = self._nodes.volumes.copies(volume).get(node_id)
         info = self._nodes.infos[node_id]
-        if copy is not None and copy.HasField("hold"):
+        if copy is not None and copy.HasField("lock"):
             return True
         return volume in task.expected_volumes and not first_rejection(self._requirements, info).reason
 

@@ -60,7 +60,7 @@ class VolumeIndex:
 
     def __init__(self) -> None:
         self._copies: dict[str, dict[str, VolumeCopy]] = {}
-        #: Those that are held or not current, by volume and node ID.
+        #: Those that are locked or not current, by volume and node ID.
         self.unusual: dict[str, dict[str, VolumeCopy]] = {}
         #: By volume, service name and slot: the node of the current copy, and of each arrival, by copy or task ID.
         self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
@@ -111,7 +111,7 @@ class VolumeIndex:
         """Adds or updates the record of a copy."""
         self.drop_copy(copy)
         self._copies.setdefault(copy.volume, {})[copy.node_id] = copy
-        if copy.state != CURRENT or copy.HasField("hold"):
+        if copy.state != CURRENT or copy.HasField("lock"):
             self.unusual.setdefault(copy.volume, {})[copy.node_id] = copy
         for key in _owners(copy):
             self._owned.setdefault(key, {})[copy.id] = copy.node_id

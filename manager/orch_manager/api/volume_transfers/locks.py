@@ -1,7 +1,7 @@
-"""Takes copies from the tasks that mount them for a move or an import, and gives them back whatever happens.
+"""Locks the copies of volumes for a move or an import, and unlocks them whatever happens.
 
-Each task is stopped and replaced in the write that holds the copy. The replacement waits for the hold to end, so no
-restart policy, attempt or service version is involved, and nothing has to remember whom to start.
+Each task that mounts a copy is stopped and replaced in the write that locks the copy. The replacement waits for the
+lock to end, so no restart policy, attempt or service version is involved, and nothing has to remember whom to start.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from orch_manager.state.volume_copies import (
     STALE,
     UNUSED,
     copy_on,
-    held_copies,
+    locked_copies,
     node_name,
 )
 from orch_manager.store.schema import copy_of
@@ -44,7 +44,7 @@ from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeLock
 from orch_rpc.errors import FailedPrecondition, OrchError
 from orch_support import loggers
 
@@ -52,8 +52,8 @@ _log = loggers.get("volumes")
 _RETRY_S: Final = 1.0
 
 
-class Holds:
-    """The holds of the transfers that this process runs. Any other hold in the store has been abandoned."""
+class VolumeLocks:
+    """The locks of the transfers that this process runs. Any other lock in the store has been abandoned."""
 
     def __init__(self, store: Store, ids: IdSource) -> None:
         self._store = store
@@ -62,13 +62,13 @@ class Holds:
         self._ended = asyncio.Event()
 
     async def release_abandoned(self) -> None:
-        """Releases the holds of earlier leaders, and of each transfer that fails. Runs while this manager leads."""
+        """Releases the locks of earlier leaders, and of each transfer that fails. Runs while this manager leads."""
         while True:
-            # A write of the last transfer whose outcome was unknown can still add a hold, so look once more.
+            # A write of the last transfer whose outcome was unknown can still add a lock, so look once more.
             timeout_s = 10 * _RETRY_S if self._ended.is_set() else None
             self._ended.clear()
             try:
-                if any(copy.hold.operation_id not in self._active for copy in held_copies(self._store)):
+                if any(copy.lock.operation_id not in self._active for copy in locked_copies(self._store)):
                     with translate_errors("cannot release a volume"):
                         await self._store.update(self._release, reason="release volumes")
                     _log.info("volume.released")
@@ -81,17 +81,17 @@ class Holds:
                     await self._ended.wait()
 
     def _release(self, transaction: Transaction) -> None:
-        for copy in held_copies(transaction):
-            if copy.hold.operation_id in self._active:
+        for copy in locked_copies(transaction):
+            if copy.lock.operation_id in self._active:
                 continue
-            if copy.hold.is_new and copy.state == UNUSED:
+            if copy.lock.is_new and copy.state == UNUSED:
                 volume_copies.forget(transaction, copy.node_id, [copy.volume])
             else:
-                volume_copies.release(transaction, copy.volume, copy.node_id, copy.hold.operation_id)
+                volume_copies.release(transaction, copy.volume, copy.node_id, copy.lock.operation_id)
 
     @contextmanager
     def operation(self) -> Iterator[str]:
-        """Yields the ID of an operation whose holds last until its switch, or until the block ends."""
+        """Yields the ID of an operation whose locks last until its switch, or until the block ends."""
         operation_id = self._ids.new()
         self._active.add(operation_id)
         try:
@@ -101,10 +101,10 @@ class Holds:
             self._ended.set()
 
     async def take(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
-        """Holds the copies and tells their tasks to stop. Returns each of those with the ID of its replacement.
+        """Locks the copies and tells their tasks to stop. Returns each of those with the ID of its replacement.
 
         Raises:
-            OrchError: another transfer holds a copy, or has changed it, or a task may not be stopped.
+            OrchError: another transfer has locked a copy, or has changed it, or a task may not be stopped.
         """
         replaced: list[tuple[Task, str]] = []
 
@@ -115,12 +115,12 @@ class Holds:
                 copy = copy_on(transaction, volume, plan.source)
                 if _is_outdated(transaction, plan, volume):
                     raise FailedPrecondition(plan.what, "its data is now on another node", "repeat the command")
-                hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
-                hold.is_import = plan.is_import
-                hold.backup_time_unix_ms = plan.backup_time_unix_ms
-                hold.is_failover = bool(plan.snapshot_id)
-                hold.target_node_id = plan.target if plan.target != plan.source else ""
-                volume_copies.hold(transaction, volume, plan.source, hold)
+                lock = VolumeLock(operation_id=operation_id, is_new=copy is None or copy.lock.is_new)
+                lock.is_import = plan.is_import
+                lock.backup_time_unix_ms = plan.backup_time_unix_ms
+                lock.is_failover = bool(plan.snapshot_id)
+                lock.target_node_id = plan.target if plan.target != plan.source else ""
+                volume_copies.lock(transaction, volume, plan.source, lock)
             live = list(
                 filter(task_states.should_run, mounting_tasks(transaction, plan.volumes, plan.source, plan.target))
             )
@@ -167,11 +167,11 @@ class Holds:
         """Records what the target's copies will be if the node replaces them and the switch never follows.
 
         Raises:
-            OrchError: the hold has been lost, or a copy on the target must be kept.
+            OrchError: the lock has been lost, or a copy on the target must be kept.
         """
 
         def write(transaction: Transaction) -> None:
-            _require_hold(transaction, plan, operation_id)
+            _require_lock(transaction, plan, operation_id)
             check_replaceable(transaction, plan)
             for volume in plan.volumes:
                 volume_copies.record_created(transaction, volume, plan.target, holds_data=plan.source == plan.target)
@@ -191,18 +191,18 @@ class Holds:
     async def switch(
         self, plan: Plan, operation_id: str, *, is_source_empty: bool = False, forms: Mapping[str, bool] = {}
     ) -> None:
-        """Makes the target's copies current and ends the holds, in one write.
+        """Makes the target's copies current and ends the locks, in one write.
 
         An import leaves the source's copy diverged, unless it is known to be empty.
         `forms` tells for each volume whether the new data is a subvolume.
 
         Raises:
-            OrchError: the hold has been lost, or the outcome is unknown.
+            OrchError: the lock has been lost, or the outcome is unknown.
         """
         is_contained = is_source_empty or not plan.is_import
 
         def write(transaction: Transaction) -> None:
-            _require_hold(transaction, plan, operation_id)
+            _require_lock(transaction, plan, operation_id)
             volume_copies.forget(transaction, plan.source, plan.absent)
             for name in filter(None, plan.kept.values()):
                 volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, stale_below=1))
@@ -263,9 +263,9 @@ def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
     return states.get(plan.source) != CURRENT and CURRENT in states.values()
 
 
-def _require_hold(transaction: Transaction, plan: Plan, operation_id: str) -> None:
+def _require_lock(transaction: Transaction, plan: Plan, operation_id: str) -> None:
     copies = [copy_on(transaction, volume, plan.source) for volume in plan.volumes]
-    if not all(copy and copy.hold.operation_id == operation_id for copy in copies):
+    if not all(copy and copy.lock.operation_id == operation_id for copy in copies):
         raise FailedPrecondition(plan.what, "the leader has changed, or the volume was removed", "repeat the command")
     if transaction.get(Node, plan.target) is None:
         raise FailedPrecondition(plan.what, "the target node has been removed", "choose another node")
