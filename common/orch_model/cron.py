@@ -23,7 +23,7 @@ _SHORTHANDS: Final = {
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+/-]*")
 #: A schedule whose matches the clock skips in so many years running is tied to that change, and is never due.
 _SKIPPED_YEARS: Final = 4
-#: A time in 2039, when only a zone's lasting rules apply. It is fixed, so that all managers judge alike.
+#: A time in 2039, when only a zone's lasting rules apply. It is fixed, so that all managers decide alike.
 _LATER_MS: Final = 2**41
 #: Stands for the next due time of a schedule that has none.
 NEVER_MS: Final = 2**46

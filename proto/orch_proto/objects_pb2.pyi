@@ -2051,7 +2051,7 @@ Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
 
 @_typing.final
 class RolloutEvaluation(_message.Message):
-    """How the leader judges the latest change to a service. The result is `Service.rollout_phase`."""
+    """How the leader evaluates the latest change to a service. The result is `Service.rollout_phase`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -74,14 +74,14 @@ class ShortageMonitor:
                 except OSError as error:
                     _log.warning("node.capacity_unknown", why=str(error))
                 else:
-                    self._judge(readings, on_change)
+                    self._evaluate(readings, on_change)
                     for key in describing.keys() - self._shortages.keys():
                         describing.pop(key).cancel()
                     for key in self._shortages.keys() - describing.keys():
                         describing[key] = group.create_task(self._describe(key, on_change))
                 await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
-    def _judge(self, readings: dict[_Key, Capacity], on_change: Callable[[], None]) -> None:
+    def _evaluate(self, readings: dict[_Key, Capacity], on_change: Callable[[], None]) -> None:
         now_s = asyncio.get_running_loop().time()
         self._alarms = {
             key: _after(self._alarms.get(key, Alarm()), reading, now_s) for key, reading in readings.items()
@@ -129,7 +129,7 @@ class ShortageMonitor:
         return is_marked or now.cannot_grow != reported.cannot_grow or is_full_disk(now) != is_full_disk(reported)
 
     def _publish(self, on_change: Callable[[], None]) -> None:
-        with suppress(OSError):  # the next orchd then judges anew
+        with suppress(OSError):  # the next orchd then evaluates the readings again
             write_file(self._file, NodeDescription(shortages=self.shortages).SerializeToString(), durable=False)
         on_change()
 

@@ -100,7 +100,7 @@ def take_dockerfile(context: BuildContext, name: str) -> str:
         text = decode_dockerfile(data)
     except ValueError as error:
         raise BuildError("cannot build with {}: {}; {}".format(name, *error.args)) from error
-    with contextlib.suppress(PatternError):  # the client has applied the patterns, and judged them
+    with contextlib.suppress(PatternError):  # the client has applied the patterns, and validated them
         rules = IgnoreRules((_read(tree, _IGNORE_FILE) or b"").decode("utf-8-sig", "replace").splitlines())
         for path in (name, _IGNORE_FILE):
             node = tree.lookup(path, follow=False)

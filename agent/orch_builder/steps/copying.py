@@ -76,7 +76,7 @@ def owner(text: str, tree: MergedTree) -> tuple[int, int]:
 
 
 def is_archive(node: Node) -> bool:
-    """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header.
+    """Returns whether a file is a non-empty, possibly compressed tar archive, based on its first header.
 
     Raises:
         ArchiveRefused: the file's compression is too damaged to tell.

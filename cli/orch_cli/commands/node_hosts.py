@@ -254,7 +254,7 @@ class _Upgrade:
             refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
 
     async def _next_node(self) -> Node | None:
-        # The cluster is judged again before each node: another may have failed, or become the leader.
+        # The cluster is checked again before each node: another may have failed, or become the leader.
         for node in await self.pending():
             if node.id in self._shells:
                 return node

@@ -88,5 +88,5 @@ def _promotion_lines(service: Service) -> list[str]:
     line = f"It is promoted once it has run for {as_duration(after_ms)}"
     if routes_to_tasks(service.spec):
         line += f" and has had {defaults.PROMOTION_REQUESTS} requests"
-        line += f", with at most {defaults.EVIDENCE_MARGIN_PERCENT}% errors"
+        line += f", with at most {defaults.ANALYSIS_MARGIN_PERCENT}% errors"
     return [f"{line}."]

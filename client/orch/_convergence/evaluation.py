@@ -3,7 +3,7 @@
 A service has converged when the desired number of tasks are RUNNING with the current spec, all other tasks have exited,
 and no update is in progress (SwarmKit's ``design/task_model.md``).
 
-Counting tasks shows how far a service has come, but not whether a release has worked. The leader judges that, and
+Counting tasks shows how far a service has come, but not whether a release has worked. The leader evaluates that, and
 `rollout_status` combines the two. Here a task is *live* until it is told to stop, and *current* if it has the present
 spec.
 """

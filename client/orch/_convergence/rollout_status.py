@@ -15,9 +15,9 @@ from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.rollout_status import (
     MAY_COMPLETE,
-    Evidence,
+    RolloutInputs,
     RolloutStatus,
-    judge,
+    evaluate_rollout,
     last_exit,
     may_be_one_shot,
     monitor_period_ms,
@@ -103,16 +103,16 @@ class RolloutStatusReader:
         for service in services:
             if service.pending_delete or service.fault or is_scheduled(service) or is_stopped(service):
                 continue
-            evidence = Evidence(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
-            progress = self._with_crashes(found[service.spec.annotations.name], evidence)
+            inputs = RolloutInputs(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
+            progress = self._with_crashes(found[service.spec.annotations.name], inputs)
             if progress.status in _COUNTED and service.update_status.state not in ROLLBACK_STATES:
-                progress = _with_rollout_status(progress, self._rollout_status(evidence), evidence)
-                progress = replace(progress, unfinished=self._is_unfinished(evidence))
+                progress = _with_rollout_status(progress, self._rollout_status(inputs), inputs)
+                progress = replace(progress, unfinished=self._is_unfinished(inputs))
             found[progress.name] = progress
         return apply_pods(services, found)
 
-    def _rollout_status(self, evidence: Evidence) -> RolloutStatus:
-        service = evidence.service
+    def _rollout_status(self, inputs: RolloutInputs) -> RolloutStatus:
+        service = inputs.service
         if service.rollout_phase not in _WORKED and not is_standalone(service):  # a container has no evaluation
             return RolloutStatus(service.rollout_phase, service.evaluation.cause, service.evaluation.task_id)
         # The evaluation is over, but a drain or a later wait asks whether the service works now.
@@ -121,15 +121,15 @@ class RolloutStatusReader:
         if service.evaluation.since_unix_ms < self._since_unix_ms:
             start_evaluation(service, self._since_unix_ms)
         service.ClearField("rollout_phase")
-        status = judge(replace(evidence, service=service))
+        status = evaluate_rollout(replace(inputs, service=service))
         # Only an evaluation has a progress deadline. A drain may take longer than that to stop the old task.
         return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS) if status.cause == objects.CAUSE_OVERDUE else status
 
-    def _with_crashes(self, progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
+    def _with_crashes(self, progress: ServiceProgress, inputs: RolloutInputs) -> ServiceProgress:
         """Records new crashes, which the task history may forget before the wait ends."""
-        crashed = self._crashed.setdefault(evidence.service.id, {})
-        for task in sorted(filter(_has_crashed, evidence.tasks), key=lambda task: task.status.timestamp_unix_ms):
-            if task.status.timestamp_unix_ms >= self._since_unix_ms and is_current(task, evidence.service):
+        crashed = self._crashed.setdefault(inputs.service.id, {})
+        for task in sorted(filter(_has_crashed, inputs.tasks), key=lambda task: task.status.timestamp_unix_ms):
+            if task.status.timestamp_unix_ms >= self._since_unix_ms and is_current(task, inputs.service):
                 crashed[task.id] = task
         if not crashed:
             return progress
@@ -137,12 +137,12 @@ class RolloutStatusReader:
         what = f"failed: {last.status.error}" if last.status.state == types.TASK_STATE_FAILED else "exited with code 0"
         return replace(progress, crashes=len(crashed), last_crash=f"{short_name(last)} {what}", crashed_task=last.id)
 
-    def _is_unfinished(self, evidence: Evidence) -> bool:
+    def _is_unfinished(self, inputs: RolloutInputs) -> bool:
         """Returns whether a task that is meant to end has outlived its monitor period during this wait."""
-        period_ms = monitor_period_ms(evidence.service)
-        return _is_one_shot(evidence) and any(
-            self._since_unix_ms < task.running_since_unix_ms + period_ms <= evidence.now_ms
-            for task in evidence.tasks
+        period_ms = monitor_period_ms(inputs.service)
+        return _is_one_shot(inputs) and any(
+            self._since_unix_ms < task.running_since_unix_ms + period_ms <= inputs.now_ms
+            for task in inputs.tasks
             if task.status.state == task.desired_state == types.TASK_STATE_RUNNING
             and task.status.health.state != types.HEALTH_STATE_HEALTHY
         )
@@ -152,45 +152,45 @@ def _changed_ms(task: Task) -> int:
     return max(task.meta.updated_at_unix_ms, task.running_since_unix_ms)
 
 
-def _with_rollout_status(progress: ServiceProgress, status: RolloutStatus, evidence: Evidence) -> ServiceProgress:
+def _with_rollout_status(progress: ServiceProgress, status: RolloutStatus, inputs: RolloutInputs) -> ServiceProgress:
     if status.phase == objects.ROLLOUT_PHASE_FAILED:
-        return _as_failure(progress, status, evidence)
+        return _as_failure(progress, status, inputs)
     if status.phase == objects.ROLLOUT_PHASE_IN_PROGRESS:
-        return _as_undecided(progress, evidence)
+        return _as_undecided(progress, inputs)
     # The missing tasks have finished their work, or the stack file tolerates their failure.
     is_complete = status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and progress.achieved < progress.desired
-    if is_complete and not any(is_stopping(task) and not evidence.is_down(task.node_id) for task in evidence.tasks):
+    if is_complete and not any(is_stopping(task) and not inputs.is_down(task.node_id) for task in inputs.tasks):
         return replace(progress, status=ServiceConvergence.CONVERGED, reason="", failing_task="")
     return progress
 
 
-def _as_undecided(progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
+def _as_undecided(progress: ServiceProgress, inputs: RolloutInputs) -> ServiceProgress:
     if progress.status is ServiceConvergence.UNPLACED:
         return progress
     reason = progress.reason
     has_all_tasks = progress.achieved == progress.desired and not reason
     is_all_up = has_all_tasks or progress.status is ServiceConvergence.CONVERGED
-    if is_all_up and progress.running and not is_job(evidence.service):
-        goal = "finish or stay up" if _is_one_shot(evidence) else "stay up"
-        reason = f"checking that new tasks {goal} for {monitor_period_ms(evidence.service) / 1000:g} s"
+    if is_all_up and progress.running and not is_job(inputs.service):
+        goal = "finish or stay up" if _is_one_shot(inputs) else "stay up"
+        reason = f"checking that new tasks {goal} for {monitor_period_ms(inputs.service) / 1000:g} s"
     return replace(progress, status=ServiceConvergence.WORKING, reason=reason)
 
 
-def _as_failure(progress: ServiceProgress, status: RolloutStatus, evidence: Evidence) -> ServiceProgress:
+def _as_failure(progress: ServiceProgress, status: RolloutStatus, inputs: RolloutInputs) -> ServiceProgress:
     failed = replace(progress, status=ServiceConvergence.FAILED)
     if status.cause == objects.CAUSE_FAILING_REQUESTS:
-        return replace(failed, reason=request_failure(evidence.service))
+        return replace(failed, reason=request_failure(inputs.service))
     if status.cause == objects.CAUSE_CRASH_LOOP:
         # A long crash loop pushes the task that the status names out of the history.
-        named = [task for task in evidence.tasks if task.id == status.task_id]
-        crashed = last_exit(named or (task for task in evidence.tasks if is_current(task, evidence.service)))
+        named = [task for task in inputs.tasks if task.id == status.task_id]
+        crashed = last_exit(named or (task for task in inputs.tasks if is_current(task, inputs.service)))
         if crashed is None:
             return replace(failed, reason="its tasks keep crashing")
         return replace(failed, reason=_crash_reason(crashed), failing_task=crashed.id)
     if progress.status is ServiceConvergence.CONVERGED:
         # If it has tasks, it has recovered, and the rollout status is about to follow.
         has_no_node = status.cause == objects.CAUSE_UNPLACED and not progress.desired
-        return failed if has_no_node else _as_undecided(progress, evidence)
+        return failed if has_no_node else _as_undecided(progress, inputs)
     if status.cause == objects.CAUSE_OVERDUE and progress.status is ServiceConvergence.WORKING:
         return replace(failed, reason=f"the progress deadline has passed ({progress.reason or 'tasks are missing'})")
     return progress  # the other slots get their turn, and the counts say when that is over
@@ -214,9 +214,9 @@ def _has_crashed(task: Task) -> bool:
     return not may_end and policy.delay_ms <= defaults.DEPLOY_RESTART_WAIT_MS
 
 
-def _is_one_shot(evidence: Evidence) -> bool:
+def _is_one_shot(inputs: RolloutInputs) -> bool:
     """Returns whether a service is probably meant to end. Servers use ``on-failure`` too, but have never completed."""
-    if not may_be_one_shot(evidence.service):
+    if not may_be_one_shot(inputs.service):
         return False
-    never_restarts = evidence.service.spec.task.restart.condition == types.RESTART_CONDITION_NONE
-    return never_restarts or any(task.status.state == types.TASK_STATE_COMPLETE for task in evidence.tasks)
+    never_restarts = inputs.service.spec.task.restart.condition == types.RESTART_CONDITION_NONE
+    return never_restarts or any(task.status.state == types.TASK_STATE_COMPLETE for task in inputs.tasks)

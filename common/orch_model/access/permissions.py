@@ -26,7 +26,7 @@ def forbidden_settings(task: TaskSpec) -> Iterator[str]:
     def needs_privilege(name: str, value: Any) -> bool:
         return bool(all_privileges(ContainerSpec(**{name: value})))
 
-    # What needs a privilege is judged by `allows_privilege`. Take it out of a copy, and check what is left.
+    # What needs a privilege is checked by `allows_privilege`. Take it out of a copy, and check what is left.
     copied = copy.deepcopy(task)
     container = task.container
     rest = copied.container

@@ -1,4 +1,4 @@
-"""Judges and summarises privileges. docs/guides/privileges.md explains them."""
+"""Rates and summarises privileges. docs/guides/privileges.md explains them."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
 
 
 def history_needed(policy: RestartPolicy) -> int:
-    """Returns how many finished tasks a slot must keep, so that its attempts can be counted and judged."""
+    """Returns how many finished tasks a slot must keep, so that its attempts can be counted and evaluated."""
     if policy.max_attempts:
         return min(policy.max_attempts + 1, _HISTORY_MAX)
     # Only its last run tells a periodic task from one that has crashed.

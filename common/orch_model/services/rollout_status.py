@@ -4,7 +4,7 @@ A change starts an evaluation of its service. The change succeeds once every slo
 finished its work.
 
 One crash does not fail a change: many applications exit until their database is up, and rely on being restarted.
-See docs/decisions/0096-one-judge.md.
+See docs/decisions/0096-rollout-evaluation.md.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ _RANKS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
-    """What a service is judged by."""
+class RolloutInputs:
+    """The inputs from which a service's rollout status is computed."""
 
     service: Service
     #: Its tasks, including finished ones.
@@ -89,7 +89,7 @@ class _Unproven:
 
 
 def start_evaluation(service: Service, now_ms: int) -> None:
-    """Resets a service's rollout status, so that the service is judged again. Earlier crashes do not count."""
+    """Resets a service's rollout status, so that the service is evaluated again. Earlier crashes do not count."""
     service.ClearField("rollout_phase")
     evaluation = objects.RolloutEvaluation(since_unix_ms=now_ms)
     if service.evaluation.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
@@ -110,15 +110,15 @@ def start_evaluation_after_scaling(service: Service, now_ms: int) -> None:
         service.evaluation.figures.CopyFrom(figures)
 
 
-def is_judged_by_requests(service: Service) -> bool:
+def needs_error_rate_analysis(service: Service) -> bool:
     """Returns whether its answers to requests can still fail the new revision of a service."""
     is_forced = service.update_status.canary == types.CANARY_STAGE_FORCED
     return has_new_revision(service) and routes_to_tasks(service.spec) and not is_forced
 
 
-def judge(evidence: Evidence) -> RolloutStatus:
+def evaluate_rollout(inputs: RolloutInputs) -> RolloutStatus:
     """Returns a service's rollout status. A failure stands until the service works, or a new evaluation starts."""
-    service = evidence.service
+    service = inputs.service
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
     # The runs of a schedule have results of their own.
@@ -132,13 +132,13 @@ def judge(evidence: Evidence) -> RolloutStatus:
         return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, service.evaluation.cause)
     if is_waiting(service) or desired is None:
         return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
-    return _judge_slots(evidence, desired)
+    return _evaluate_slots(inputs, desired)
 
 
-def _judge_slots(evidence: Evidence, desired: int) -> RolloutStatus:
-    service = evidence.service
-    proven, unproven = _job_slots(evidence) if is_job(service) else _service_slots(evidence)
-    proven += evidence.proven_slots
+def _evaluate_slots(inputs: RolloutInputs, desired: int) -> RolloutStatus:
+    service = inputs.service
+    proven, unproven = _job_slots(inputs) if is_job(service) else _service_slots(inputs)
+    proven += inputs.proven_slots
     failed = sum(slot.cause in _FAILURES for slot in unproven)
     if _tolerates(service, failed, desired):
         proven += failed
@@ -148,7 +148,7 @@ def _judge_slots(evidence: Evidence, desired: int) -> RolloutStatus:
             return RolloutStatus(objects.ROLLOUT_PHASE_CANARY)
     elif proven >= desired:
         is_compared_with_giver = service.evaluation.giver_id and not failed
-        if is_judged_by_requests(service) or is_compared_with_giver:  # its answers can still fail it
+        if needs_error_rate_analysis(service) or is_compared_with_giver:  # its answers can still fail it
             return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
         return RolloutStatus(objects.ROLLOUT_PHASE_MONITORED if is_rolling else objects.ROLLOUT_PHASE_SUCCEEDED)
@@ -235,18 +235,18 @@ def _is_up(task: Task) -> bool:
     return task.status.state == types.TASK_STATE_RUNNING and has_limits
 
 
-def _service_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
+def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
     """Returns the number of slots in which the current version works, and the others that it has reached."""
-    service = evidence.service
+    service = inputs.service
     by_slot: defaultdict[Slot, list[Task]] = defaultdict(list)
-    for task in evidence.tasks:
+    for task in inputs.tasks:
         if task.desired_state != types.TASK_STATE_REMOVE:
             by_slot[slot_of(task)].append(task)
     proven = 0
     unproven = []
     for tasks in by_slot.values():
         live = [task for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING]
-        findings = [_examine(task, tasks, evidence) for task in live if belongs_to(task, service)]
+        findings = [_examine(task, tasks, inputs) for task in live if belongs_to(task, service)]
         if findings:
             # A slot has two such tasks while one moves to another node. Either can prove it.
             if findings[0] and all(findings):
@@ -262,11 +262,11 @@ def _service_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
     return proven, unproven
 
 
-def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unproven | None:
+def _examine(task: Task, slot_tasks: Sequence[Task], inputs: RolloutInputs) -> _Unproven | None:
     """Returns why a live task does not prove its slot yet, or None if it does."""
-    service = evidence.service
-    now_ms = evidence.now_ms
-    if evidence.is_down(task.node_id):
+    service = inputs.service
+    now_ms = inputs.now_ms
+    if inputs.is_down(task.node_id):
         return _Unproven(objects.CAUSE_NODE_DOWN, task.id)
     if has_lasted(task, service, now_ms) or is_periodic(task, slot_tasks):
         return None
@@ -274,7 +274,7 @@ def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unp
     cause, task_id = objects.CAUSE_NONE, ""
     if task.restart_count:
         ended = last_exit(slot_tasks) or Task()
-        if _is_crash_loop(task, evidence):
+        if _is_crash_loop(task, inputs):
             return _Unproven(objects.CAUSE_CRASH_LOOP, ended.id, lasts_at_ms)
         cause, task_id = objects.CAUSE_RESTARTING, ended.id
     elif is_unplaced(task):
@@ -294,11 +294,11 @@ def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
     return ended is not None and ended.status.state == types.TASK_STATE_COMPLETE and has_finished_its_work(ended)
 
 
-def _is_crash_loop(replacement: Task, evidence: Evidence) -> bool:
+def _is_crash_loop(replacement: Task, inputs: RolloutInputs) -> bool:
     """Returns whether a restarted task is no longer worth waiting for. It was created when its predecessor crashed."""
-    service = evidence.service
+    service = inputs.service
     evaluation = service.evaluation
-    crashed_ms = replacement.meta.created_at_unix_ms or evidence.now_ms
+    crashed_ms = replacement.meta.created_at_unix_ms or inputs.now_ms
     is_earlier = crashed_ms <= evaluation.since_unix_ms
     is_excused = crashed_ms <= evaluation.excused_until_unix_ms
     free_restarts = defaults.RESTART_BACKOFF_FREE if is_job(service) else 1
@@ -310,22 +310,22 @@ def _is_crash_loop(replacement: Task, evidence: Evidence) -> bool:
     return replacement.not_before_unix_ms - max(crashed_ms, evaluation.since_unix_ms) > longest_ms
 
 
-def _job_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
+def _job_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
     """Returns the number of completions, and the other slots that the run has started."""
-    run = current_run(evidence.service, evidence.tasks).values()
+    run = current_run(inputs.service, inputs.tasks).values()
     unproven = []
     for state, task, attempts in run:
         if state is SlotState.FAILED:
             unproven.append(_Unproven(objects.CAUSE_NOT_RESTARTED, task.id))
         elif state is not SlotState.COMPLETED:
-            unproven.append(_examine_attempt(task, attempts, evidence))
+            unproven.append(_examine_attempt(task, attempts, inputs))
     return len(run) - len(unproven), unproven
 
 
-def _examine_attempt(task: Task, attempts: Sequence[Task], evidence: Evidence) -> _Unproven:
+def _examine_attempt(task: Task, attempts: Sequence[Task], inputs: RolloutInputs) -> _Unproven:
     if not task.restart_count:
         return _Unproven(objects.CAUSE_NONE)
     # A job with a limit gets all its attempts.
-    is_hopeless = not task.spec.restart.max_attempts and _is_crash_loop(task, evidence)
+    is_hopeless = not task.spec.restart.max_attempts and _is_crash_loop(task, inputs)
     ended = last_exit(attempts) or Task()
     return _Unproven(objects.CAUSE_CRASH_LOOP if is_hopeless else objects.CAUSE_RESTARTING, ended.id)

@@ -1,4 +1,4 @@
-"""Tells why a slot has no running task. Deploys and `orch status` judge it in the same way."""
+"""Tells why a slot has no running task. Deploys and `orch status` use the same rules."""
 
 from __future__ import annotations
 

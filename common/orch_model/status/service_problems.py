@@ -1,6 +1,6 @@
 """Finds why services lack replicas. A service has one problem for each cause, however many tasks it affects.
 
-A missing replica has many possible causes, and the failure of one service holds up others. So `_Check` first judges
+A missing replica has many possible causes, and the failure of one service holds up others. So `_Check` first evaluates
 each service by its own tasks. The problems are then linked by `caused_by`: the paused members of a pod to the one that
 failed, and waiting services to the dependency that has a problem.
 """

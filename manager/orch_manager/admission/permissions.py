@@ -179,7 +179,7 @@ class TeamPermissions:
         required = required_by_container(ContainerSpec(), required_features(spec))
         yield from self._privileges(required)
         rest = copy.deepcopy(spec)
-        if required:  # the privileges stand for these settings, so they are not judged twice
+        if required:  # the privileges stand for these settings, so they are not checked twice
             rest.ClearField("driver")
             rest.ClearField("driver_options")
         yield from _settings(escalations(rest))

@@ -58,8 +58,8 @@ def _event_of(change: Event) -> ObjectEvent | None:
 
 
 def _only_records_differ(old: Service, new: Service) -> bool:
-    is_judged = any(getattr(old, name) != getattr(new, name) for name in RECORD_FIELDS)
-    return is_judged and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
+    has_new_records = any(getattr(old, name) != getattr(new, name) for name in RECORD_FIELDS)
+    return has_new_records and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 
 
 def _is_visible(item: StoreObject) -> bool:

@@ -42,7 +42,7 @@ def removes_service(stack: Stack, name: str) -> bool:
 
 
 def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
-    """Describes why a release is given up. Its rollback soon removes the evidence."""
+    """Describes why a release is given up. Its rollback soon removes the failed tasks."""
     since_ms = stack.current.deployed_at_unix_ms
 
     def is_stopped(service: Service) -> bool:

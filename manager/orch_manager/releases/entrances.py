@@ -346,7 +346,7 @@ def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int, lead
 
 
 def _compare_with_removed(holders: Sequence[_Holder], before: Mapping[str, Service]) -> None:
-    """Finds the givers that a deploy stops first. Their successors never stand by, but are judged all the same."""
+    """Finds the givers that a deploy stops first. Their successors never stand by, but are evaluated all the same."""
     giver_ids: dict[_Key, str] = {}
     for holder in holders:
         old = before.get(holder.service.id, Service())

@@ -1,7 +1,7 @@
-"""Judges a new revision by its answers to requests, and promotes a canary that has done well.
+"""Analyzes the error rate of a new revision, and promotes a canary that has done well.
 
 The counts stay in the leader's memory. Only a baseline and a failure are stored. The failure action then follows.
-"Requests are evidence" in docs/reference/services.md has the rules.
+"Error-rate analysis" in docs/reference/services.md has the rules.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_new_revision
 from orch_model.services.revisions import belongs_to, has_fallback
-from orch_model.services.rollout_status import is_judged_by_requests
+from orch_model.services.rollout_status import needs_error_rate_analysis
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
 
-_MARGIN: Final = defaults.EVIDENCE_MARGIN_PERCENT / 100
-_RECENT_S: Final = defaults.EVIDENCE_RECENT_MS / 1000
+_MARGIN: Final = defaults.ANALYSIS_MARGIN_PERCENT / 100
+_RECENT_S: Final = defaults.ANALYSIS_RECENT_MS / 1000
 #: The width of a confidence interval in standard deviations, which makes it about 99 %.
 _DEVIATIONS: Final = 2.5
 
@@ -87,12 +87,12 @@ class Comparison:
         """
         starts = [self.stable_before, *(total for _, total in self.stable.periods)]
         spans = [self.stable.total.since(start) for start in starts]
-        usable = [span for span in spans if span.requests >= defaults.EVIDENCE_STABLE_REQUESTS]
+        usable = [span for span in spans if span.requests >= defaults.ANALYSIS_STABLE_REQUESTS]
         return max(usable, key=lambda span: (span.error_share, span.requests), default=self.stored_baseline)
 
 
 def _is_clearly_worse(new: Answers, stable: Answers) -> bool:
-    if new.errors < defaults.EVIDENCE_ERRORS or new.error_share <= stable.error_share + _MARGIN:
+    if new.errors < defaults.ANALYSIS_ERRORS or new.error_share <= stable.error_share + _MARGIN:
         return False
     return _share_bound(new, -_DEVIATIONS) > _share_bound(stable, _DEVIATIONS)
 
@@ -118,7 +118,7 @@ class _Count:
     passed_ms: int = 0
 
 
-class RequestJudge:
+class ErrorRateAnalyzer:
     """The control loop that fails and promotes new revisions. Reports, changes and `promote_after` wake it.
 
     Args:
@@ -146,7 +146,7 @@ class RequestJudge:
         item = new or old
         if isinstance(item, Task) and item.service_id in self._promotions_ms:
             self._dirty.add(item.service_id)
-        elif (kind is Service and object_id in self._counts) or (isinstance(new, Service) and _is_judged(new)):
+        elif (kind is Service and object_id in self._counts) or (isinstance(new, Service) and _is_analyzed(new)):
             self._dirty.add(object_id)
 
     def has_work(self) -> bool:
@@ -166,14 +166,14 @@ class RequestJudge:
             self._dirty.remove(service_id)
             self._promotions_ms.pop(service_id, None)
             service = transaction.get(Service, service_id)
-            if service is None or not _is_judged(service):
+            if service is None or not _is_analyzed(service):
                 self._counts.pop(service_id, None)
             else:
-                attempt(service, self._judge, transaction, service)
+                attempt(service, self._evaluate, transaction, service)
         return min(filter(None, self._promotions_ms.values()), default=None)
 
     def awaits_reports(self, reader: StoreReader, service: Service) -> bool:
-        """Returns whether an update that is otherwise complete must wait for its last requests to be judged."""
+        """Returns whether an update that is otherwise complete must wait for its last requests to be evaluated."""
         if service.id not in self._counts or fails_requests(service):
             return False
         # This is read before the answers, because another thread adds reports.
@@ -182,7 +182,7 @@ class RequestJudge:
         comparison = self._compare(reader, service)
         count = self._counts[service.id]
         count.ended_s = min(count.ended_s, comparison.now_s)
-        limit_s = defaults.EVIDENCE_REPORT_PERIODS * self._period_ms() / 1000
+        limit_s = defaults.ANALYSIS_REPORT_PERIODS * self._period_ms() / 1000
         if not comparison.has_traffic() or comparison.now_s >= count.ended_s + limit_s:
             return False
         return reported_s < count.ended_s or comparison.failure() is not None
@@ -206,7 +206,7 @@ class RequestJudge:
             stored = Answers(service.evaluation.baseline_requests, service.evaluation.baseline_errors)
         return Comparison(new, stable, count.new_before, count.stable_before, self._clock.monotonic_s(), stored)
 
-    def _judge(self, transaction: Transaction, service: Service) -> None:
+    def _evaluate(self, transaction: Transaction, service: Service) -> None:
         comparison = self._compare(transaction, service)
         if fails_requests(service):
             return
@@ -268,11 +268,11 @@ def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     evaluation = service.evaluation
     # An earlier leader has counted the requests of a service that is older than this one, or of the giver.
     is_inherited = evaluation.giver_id or (
-        is_judged_by_requests(service) and service.meta.created_at_unix_ms <= leader_since_ms
+        needs_error_rate_analysis(service) and service.meta.created_at_unix_ms <= leader_since_ms
     )
     if not is_inherited or evaluation.baseline_requests:
         return 0
-    return leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
+    return leader_since_ms + defaults.ANALYSIS_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
 
 
 def _lacks_serving_task(reader: StoreReader, service: Service) -> bool:
@@ -280,12 +280,12 @@ def _lacks_serving_task(reader: StoreReader, service: Service) -> bool:
     return desired_tasks(service) != 0 and not any(map(is_serving, tasks))
 
 
-def _is_judged(service: Service) -> bool:
+def _is_analyzed(service: Service) -> bool:
     if is_stopped(service):
         return False
     if service.evaluation.giver_id:
         return not service.pending_delete
-    return is_judged_by_requests(service) or (has_new_revision(service) and _promotes_itself(service))
+    return needs_error_rate_analysis(service) or (has_new_revision(service) and _promotes_itself(service))
 
 
 def _promotes_itself(service: Service) -> bool:

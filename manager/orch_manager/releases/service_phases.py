@@ -19,10 +19,10 @@ from orch_model.services.modes import desired_tasks, is_global, is_job, is_sched
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollout_status import (
-    Evidence,
+    RolloutInputs,
     RolloutStatus,
+    evaluate_rollout,
     has_lasted,
-    judge,
     monitor_period_ms,
     start_evaluation,
 )
@@ -48,19 +48,22 @@ def record_rollout_status(
     proven_slots: int,
     silence_s: Callable[[str], int],
 ) -> int | None:
-    """Judges a service (see `Evidence`) and stores the result. Returns when to judge it again, in Unix milliseconds."""
-    evidence = _evidence(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
-    status = judge(evidence)
+    """Evaluates a service (see `RolloutInputs`) and stores the result.
+
+    Returns when to evaluate it again, in Unix milliseconds.
+    """
+    inputs = _rollout_inputs(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
+    status = evaluate_rollout(inputs)
     edited = copy_of(service)
     is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.rollout_phase != status.phase
     if is_new_failure and _others_are_starting(transaction, service):
         # Many applications exit until their database is up, so the crashes so far do not count.
         edited.evaluation.excused_until_unix_ms = transaction.now_unix_ms
-        status = judge(replace(evidence, service=edited))
+        status = evaluate_rollout(replace(inputs, service=edited))
     if status.phase in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
         status = RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
     heartbeats = Heartbeats(transaction.now_unix_ms, silence_s)
-    if status.phase in _GOOD and _awaits_heartbeat(transaction, evidence, heartbeats):
+    if status.phase in _GOOD and _awaits_heartbeat(transaction, inputs, heartbeats):
         return transaction.now_unix_ms + HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
         status = RolloutStatus(objects.ROLLOUT_PHASE_FAILED, objects.CAUSE_UNPLACED)
@@ -81,33 +84,33 @@ def record_rollout_status(
 def _pod_works(transaction: Transaction, service: Service) -> bool:
     """Returns whether the other members let a new revision succeed.
 
-    The main service judges for all, and its sidecars follow.
+    The main service is evaluated for all, and its sidecars follow.
     """
     main, *sidecars = rollout_members(transaction, service)
     if main.id != service.id:
         return main.rollout_phase in _GOOD
     for sidecar in sidecars:
         tasks = transaction.find(Task, service_id=sidecar.id)
-        status = judge(_evidence(transaction, sidecar, tasks, transaction.now_unix_ms))
+        status = evaluate_rollout(_rollout_inputs(transaction, sidecar, tasks, transaction.now_unix_ms))
         if status.phase not in _GOOD and not is_waiting(sidecar):
             return False
     return True
 
 
-def _awaits_heartbeat(reader: StoreReader, evidence: Evidence, heartbeats: Heartbeats) -> bool:
+def _awaits_heartbeat(reader: StoreReader, inputs: RolloutInputs, heartbeats: Heartbeats) -> bool:
     """Returns whether a good rollout status has to wait, because a task on a dead node seems to stay up."""
-    if _is_recovery_unconfirmed(evidence, heartbeats):
+    if _is_recovery_unconfirmed(inputs, heartbeats):
         return True
-    return _is_revision_unconfirmed(evidence, heartbeats) and _displaces_others(reader, evidence.service)
+    return _is_revision_unconfirmed(inputs, heartbeats) and _displaces_others(reader, inputs.service)
 
 
-def _is_revision_unconfirmed(evidence: Evidence, heartbeats: Heartbeats) -> bool:
+def _is_revision_unconfirmed(inputs: RolloutInputs, heartbeats: Heartbeats) -> bool:
     """Returns whether tasks of a new revision seem to have lasted, but none had when its node was last heard from."""
-    service = evidence.service
+    service = inputs.service
     if is_stable(service) or is_job(service) or not monitor_period_ms(service):
         return False
-    new = (task for task in evidence.tasks if task_states.is_serving(task) and belongs_to(task, service))
-    lasted = [task for task in new if has_lasted(task, service, evidence.now_ms)]
+    new = (task for task in inputs.tasks if task_states.is_serving(task) and belongs_to(task, service))
+    lasted = [task for task in new if has_lasted(task, service, inputs.now_ms)]
     is_confirmed = any(has_lasted(task, service, heartbeats.last_heard_ms(task.node_id)) for task in lasted)
     return bool(lasted) and not is_confirmed
 
@@ -122,12 +125,12 @@ def _displaces_others(reader: StoreReader, service: Service) -> bool:
     return False
 
 
-def _is_recovery_unconfirmed(evidence: Evidence, heartbeats: Heartbeats) -> bool:
+def _is_recovery_unconfirmed(inputs: RolloutInputs, heartbeats: Heartbeats) -> bool:
     """Returns whether a crash loop may only seem to have ended, because a node has died since the last start."""
-    if evidence.service.evaluation.cause != objects.CAUSE_CRASH_LOOP:
+    if inputs.service.evaluation.cause != objects.CAUSE_CRASH_LOOP:
         return False
-    period_ms = monitor_period_ms(evidence.service)
-    restarted = (task for task in evidence.tasks if task.restart_count and task_states.is_serving(task))
+    period_ms = monitor_period_ms(inputs.service)
+    restarted = (task for task in inputs.tasks if task.restart_count and task_states.is_serving(task))
     return not all(
         heartbeats.was_heard_since(task.node_id, task.running_since_unix_ms + period_ms) for task in restarted
     )
@@ -153,13 +156,13 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
         return
     retried = copy_of(service)
     start_evaluation(retried, now_ms)
-    is_well = judge(_evidence(reader, retried, tasks, now_ms)).phase == objects.ROLLOUT_PHASE_SUCCEEDED
+    is_well = evaluate_rollout(_rollout_inputs(reader, retried, tasks, now_ms)).phase == objects.ROLLOUT_PHASE_SUCCEEDED
     if not is_well:
         start_evaluation(service, now_ms)
 
 
 def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task]) -> bool:
-    """Recognises the usual case cheaply. Judging every slot would slow down each deploy of a large stack."""
+    """Recognises the usual case cheaply. Evaluating every slot would slow down each deploy of a large stack."""
     if service.rollout_phase != objects.ROLLOUT_PHASE_SUCCEEDED or not is_stable(service) or is_job(service):
         return False
     live = list(filter(task_states.should_run, tasks))
@@ -169,16 +172,16 @@ def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task])
     )
 
 
-def _evidence(
+def _rollout_inputs(
     reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
-) -> Evidence:
+) -> RolloutInputs:
     # The main service's settings say how long to watch a sidecar, and how many failures to tolerate.
     if service.rolls_with_pod:
         main = rollout_members(reader, service)[0]
         service = copy_of(service)
         service.spec.update.CopyFrom(main.spec.update)
         service.spec.rollback.CopyFrom(main.spec.rollback)
-    return Evidence(service, tasks, partial(_is_down, reader), now_ms, proven_slots)
+    return RolloutInputs(service, tasks, partial(_is_down, reader), now_ms, proven_slots)
 
 
 def _is_down(reader: StoreReader, node_id: str) -> bool:

@@ -18,7 +18,7 @@ from orch_manager.control_loops.orchestrator.autoscaler import Autoscaler
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.orchestrator.scale_to_zero import IdleScaler
 from orch_manager.control_loops.route_health.examiner import TaskExaminer
-from orch_manager.control_loops.route_health.loop import RouteJudge
+from orch_manager.control_loops.route_health.loop import RouteHealthChecker
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -26,7 +26,7 @@ from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.releases.entrances import EntranceMover
-from orch_manager.releases.http_errors import RequestJudge
+from orch_manager.releases.http_errors import ErrorRateAnalyzer
 from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.store.store import Store
 from orch_rpc.errors import Internal
@@ -38,6 +38,12 @@ _log = loggers.get("manager")
 _SETTLE_POLLS: Final = 200
 #: An additional leader-only coroutine that runs until cancelled, such as membership reconciliation.
 LeaderService = Callable[[], Coroutine[Any, Any, None]]
+#: The values of the metric label ``stage`` for control loops that have been renamed since 0.2.0.
+_STAGE_LABELS = {
+    "error rate analyzer": "request judge",
+    "route health checker": "route judge",
+    "stack phase recorder": "stack outcome recorder",
+}
 
 
 class LeaderServices:
@@ -112,7 +118,7 @@ class LeaderServices:
         def leader_for_ms() -> int:
             return round((self._clock.monotonic_s() - started_s) * 1000)
 
-        requests = RequestJudge(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms)
+        requests = ErrorRateAnalyzer(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms)
         examiner = TaskExaminer(NodeCallClient(self._registry).ask)
         allocator = Allocator()
         loops = (
@@ -128,7 +134,7 @@ class LeaderServices:
                 silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),
             EntranceMover(leader_for_ms),
-            RouteJudge(
+            RouteHealthChecker(
                 self._registry.traffic.results, examiner.submit, self._clock, lambda: self._registry.liveness.period_ms
             ),
             StackPhaseRecorder(),
@@ -152,7 +158,7 @@ class LeaderServices:
         )
 
         def on_failure(stage: str) -> None:
-            self._metrics.faults.labels(stage).inc()
+            self._metrics.faults.labels(_STAGE_LABELS.get(stage, stage)).inc()
             runner.wake()
 
         faults.on_failure = on_failure

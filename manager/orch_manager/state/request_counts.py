@@ -9,7 +9,7 @@ from typing import Final
 from orch_proto import defaults
 
 _PERIOD_S: Final = 5
-_PERIODS_KEPT: Final = defaults.EVIDENCE_BASELINE_MS // 1000 // _PERIOD_S
+_PERIODS_KEPT: Final = defaults.ANALYSIS_BASELINE_MS // 1000 // _PERIOD_S
 
 
 @dataclass(frozen=True, slots=True)

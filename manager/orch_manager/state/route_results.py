@@ -64,7 +64,7 @@ def _add(total: Results, more: Results) -> None:
 
 
 class ResultTable:
-    """Collects results until `RouteJudge` takes them, which it does from another thread."""
+    """Collects results until `RouteHealthChecker` takes them, which it does from another thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

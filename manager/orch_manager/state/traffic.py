@@ -54,7 +54,7 @@ class TrafficTable:
         self.requested: set[str] = set()
         #: By service ID and version, over all routes.
         self._answers: dict[str, dict[int, AnswerHistory]] = {}
-        #: The services with a new revision that have new answers, until `RequestJudge` takes them.
+        #: The services with a new revision that have new answers, until `ErrorRateAnalyzer` takes them.
         self.answered: set[str] = set()
         #: Whether `requested` has grown, and what to call when it, `answered` or `results` has.
         self.has_news = False

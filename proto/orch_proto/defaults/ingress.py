@@ -40,22 +40,22 @@ ROUTE_HANG_MS: Final = _group.add(
 ROUTE_PATIENT_HANG_MS: Final = _group.add(
     "that time while all clients still wait", 120_000, "ms", "default", "long polls are shorter"
 )
-EVIDENCE_ERRORS: Final = _group.add(
+ANALYSIS_ERRORS: Final = _group.add(
     "fewest errors that fail a release", 10, "count", "default", "a start may cost a few"
 )
-EVIDENCE_STABLE_REQUESTS: Final = _group.add(
+ANALYSIS_STABLE_REQUESTS: Final = _group.add(
     "fewest requests of the stable version to compare with", 5, "count", "default", "fewer say nothing"
 )
-EVIDENCE_MARGIN_PERCENT: Final = _group.add(
+ANALYSIS_MARGIN_PERCENT: Final = _group.add(
     "percentage of further errors that a release may have", 5, "count", "default", "only a clear failure is acted on"
 )
-EVIDENCE_RECENT_MS: Final = _group.add(
+ANALYSIS_RECENT_MS: Final = _group.add(
     "period of a release's recent requests", 60_000, "ms", "default", "a late failure shows soon"
 )
-EVIDENCE_BASELINE_MS: Final = _group.add(
+ANALYSIS_BASELINE_MS: Final = _group.add(
     "period of the stable version's last requests", 180_000, "ms", "default", "time without requests is left out"
 )
-EVIDENCE_REPORT_PERIODS: Final = _group.add(
+ANALYSIS_REPORT_PERIODS: Final = _group.add(
     "heartbeats for which an update awaits reports of requests", 2, "count", "limit", "a silent node cannot hold it up"
 )
 PROMOTION_REQUESTS: Final = _group.add(

@@ -44,7 +44,7 @@ def main() -> int:
     datastore = os.environ.get("ORCH_TEST_DATASTORE") or "embedded"
     parser.add_argument("--datastore", choices=("embedded", "etcd"), default=datastore)
     parser.add_argument("--patience", type=float, default=360, help="seconds that each step of a recovery may take")
-    parser.add_argument("--output", type=Path, help="a new or empty directory for logs and evidence")
+    parser.add_argument("--output", type=Path, help="a new or empty directory for logs and diagnostics")
     parser.add_argument("--sabotage", action="store_true", help="break every promise on purpose")
     options = parser.parse_args()
     kinds = KINDS + ETCD_KINDS if options.datastore == "etcd" else KINDS

@@ -109,8 +109,8 @@ class WriteChecker:
             for via in MANAGERS:
                 stored = {row["Name"]: row["Digest"] for row in self._driver.rows("config", "ls", via=via)}
                 for name in [name for name, digest in self._expected.items() if stored.get(name) != digest]:
-                    evidence = {"config": name, "expected": self._expected.pop(name), via: stored.get(name)}
-                    self._driver.report.violation("lost-write", evidence)
+                    details = {"config": name, "expected": self._expected.pop(name), via: stored.get(name)}
+                    self._driver.report.violation("lost-write", details)
 
 
 def missing_nodes(driver: Driver) -> dict[str, object]:

@@ -89,7 +89,7 @@ class Driver:
 
         self.eventually("unavailable", attempt)
 
-    def save_evidence(self, name: str) -> None:
+    def save_diagnostics(self, name: str) -> None:
         """Saves the cluster's own view and the ends of the nodes' logs."""
         directory = self.report.directory / name
         directory.mkdir(exist_ok=True)

@@ -28,6 +28,6 @@ class Report:
         self.counts[name] += 1
         print(self.append("events.log", f"{name} {json.dumps(fields, default=str)}"), end="", flush=True)
 
-    def violation(self, kind: str, evidence: object) -> None:
+    def violation(self, kind: str, details: object) -> None:
         self.violations[kind] += 1
-        self.event("VIOLATION", kind=kind, evidence=evidence, load=round(os.getloadavg()[0], 1))
+        self.event("VIOLATION", kind=kind, details=details, load=round(os.getloadavg()[0], 1))

@@ -69,7 +69,7 @@ class Scenario:
             driver.retry("stack", "rm", "app")
             driver.eventually("left-behind", lambda: sorted(checks.resources(driver) - empty))
         finally:
-            driver.save_evidence("end")
+            driver.save_diagnostics("end")
             driver.playground("down")
         driver.eventually("left-behind", lambda: checks.remains(driver))
 
@@ -108,7 +108,7 @@ class Scenario:
             with self._logging_errors():
                 self.check(f"round-{number}")
             if self.report.violations.total() > before:
-                self.driver.save_evidence(f"round-{number}")
+                self.driver.save_diagnostics(f"round-{number}")
             number += 1
 
     def _round(self, number: int, kinds: list[str], rng: random.Random) -> None:

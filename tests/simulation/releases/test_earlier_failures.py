@@ -1,4 +1,4 @@
-"""A deploy is judged by its own attempts, and not by a failure whose cause may be gone."""
+"""A deploy is evaluated on its own attempts, and not on a failure whose cause may be gone."""
 
 import asyncio
 

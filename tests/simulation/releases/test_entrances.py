@@ -213,7 +213,7 @@ def test_a_renamed_service_takes_over_when_it_works() -> None:
     run(scenario())
 
 
-def test_a_renamed_service_is_judged_by_the_requests_of_its_giver() -> None:
+def test_a_renamed_service_is_evaluated_by_the_requests_of_its_giver() -> None:
     """Its health check passes. The next one has none."""
 
     async def scenario() -> None:

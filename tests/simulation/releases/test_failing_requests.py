@@ -11,7 +11,7 @@ import pytest
 
 import orch
 from orch._convergence.wait import last_progress
-from orch_manager.releases.http_errors import RequestJudge
+from orch_manager.releases.http_errors import ErrorRateAnalyzer
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion
 from orch_proto import objects_pb2 as objects
@@ -130,7 +130,7 @@ def test_a_failing_canary_is_promoted_only_by_force(action: str) -> None:
     simulate(scenario, ROUTE + CANARY + MONITOR + action)
 
 
-def test_a_resumed_update_is_judged_by_its_new_requests() -> None:
+def test_a_resumed_update_is_evaluated_by_its_new_requests() -> None:
     """It pauses again while they fail."""
 
     async def scenario(site: Site) -> None:
@@ -210,9 +210,9 @@ def test_a_routed_canary_waits_for_requests_and_for_a_pause() -> None:
 
     async def scenario(site: Site) -> None:
         await site.release("new", 10)
-        with mock.patch.object(RequestJudge, "_judge") as judge:
+        with mock.patch.object(ErrorRateAnalyzer, "_evaluate") as evaluate:
             await asyncio.sleep(40)
-        assert (awaits_promotion(site.cluster.web), judge.call_count) == (True, 0)
+        assert (awaits_promotion(site.cluster.web), evaluate.call_count) == (True, 0)
         site.requests = 10
         await request(site.cluster, pause=True)
         assert site.serving == {"old": 2, "new": 1}

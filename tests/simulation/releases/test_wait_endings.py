@@ -102,7 +102,7 @@ def test_a_drain_has_no_progress_deadline() -> None:
 
 @pytest.mark.parametrize("skew_s", [-3600, 3600])
 def test_a_drain_sees_crashes_whatever_the_clock_says(skew_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client judges a drain itself, by timestamps that come from the leader."""
+    """The client evaluates a drain itself, by timestamps that come from the leader."""
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()

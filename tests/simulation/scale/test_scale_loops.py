@@ -18,7 +18,7 @@ from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import is_global, is_job
-from orch_model.services.rollout_status import Evidence, judge
+from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec, Team
 from orch_proto.types_pb2 import (
@@ -240,8 +240,8 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
     original, results = Orchestrator._context, list[tuple[object, object]]()
 
     def phase(context: ServiceContext) -> int:
-        evidence = Evidence(context.service, context.tasks, lambda _: False, context.now_ms, context.resting_done)
-        return judge(evidence).phase
+        inputs = RolloutInputs(context.service, context.tasks, lambda _: False, context.now_ms, context.resting_done)
+        return evaluate_rollout(inputs).phase
 
     def decide(context: ServiceContext) -> tuple[object, ...]:
         nodes = is_global(context.service) and len(global_nodes(context)) + len(context.resting)

@@ -48,10 +48,10 @@ async def test_a_long_listing_shares_the_event_loop(cluster: SimulatedCluster) -
     listed = cluster.agents[1].volumes
     listed.volumes.extend(LocalVolume(name=f"v{number}", is_kept=True, stale_below=1) for number in range(100))
     inventory = cluster.manager.control.volumes.inventory
-    with patch.object(volume_copies, "actual_state", wraps=volume_copies.actual_state) as judge:
-        assert 0 < await most_calls_in_one_step(judge, inventory._update_notes("node1", listed)) < 10
+    with patch.object(volume_copies, "actual_state", wraps=volume_copies.actual_state) as actual_state:
+        assert 0 < await most_calls_in_one_step(actual_state, inventory._update_notes("node1", listed)) < 10
         volume_copies.require_deletable(cluster.store, "cannot remove it", "data", "node1", listed.volumes)
-        assert not judge.called
+        assert not actual_state.called
 
 
 @simulated

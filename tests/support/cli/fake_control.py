@@ -23,7 +23,7 @@ from orch_cli.dispatch import Invocation, dispatch
 from orch_cli.output.waiting import EXIT_STATUS
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
-from orch_model.services.rollout_status import Evidence, judge
+from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout
 from orch_model.services.task_counts import count_tasks
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
@@ -81,12 +81,12 @@ class FakeControl(ControlServicer):
         action = control.WATCH_ACTION_CREATED if new else control.WATCH_ACTION_UPDATED
         self.notify(action, wrap(kind, item))
         if kind in (OBJECT_KIND_SERVICE, OBJECT_KIND_TASK):
-            self._judge()
+            self._evaluate()
 
-    def _judge(self) -> None:
+    def _evaluate(self) -> None:
         for service in self.services():
             tasks = [task for task in self.objects[OBJECT_KIND_TASK].values() if task.service_id == service.id]
-            status = judge(Evidence(service, tasks, lambda _: False, now_unix_ms()))
+            status = evaluate_rollout(RolloutInputs(service, tasks, lambda _: False, now_unix_ms()))
             if (status.phase, status.cause) != (service.rollout_phase, service.evaluation.cause):
                 service.rollout_phase, service.evaluation.cause = status.phase, status.cause
                 self.notify(control.WATCH_ACTION_UPDATED, wrap(OBJECT_KIND_SERVICE, service))

@@ -7,7 +7,7 @@ import pytest
 from orch._convergence.progress import ServiceConvergence
 from orch._convergence.rollout_status import RolloutStatusReader
 from orch_manager.state import task_states
-from orch_model.services.rollout_status import Evidence, judge
+from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -25,8 +25,8 @@ def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Servi
             task.status.unschedulable = state == task_states.PENDING
             task.desired_state = task_states.SHUTDOWN if task_states.is_terminal(task) else task_states.RUNNING
             tasks.append(task)
-    judged = judge(Evidence(job, tasks, lambda _: False, now_ms=1000))
-    job.rollout_phase, job.evaluation.cause = judged.phase, judged.cause
+    status = evaluate_rollout(RolloutInputs(job, tasks, lambda _: False, now_ms=1000))
+    job.rollout_phase, job.evaluation.cause = status.phase, status.cause
     return RolloutStatusReader().evaluate([job], {"job": tasks}, now_ms=1000)[0].status
 
 
@@ -42,7 +42,7 @@ def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Servi
         ([task_states.COMPLETE], [task_states.FAILED] * 4 + [task_states.READY], ServiceConvergence.FAILED),
     ],
 )
-def test_a_job_is_judged_by_its_completions(
+def test_a_job_is_evaluated_by_its_completions(
     first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: ServiceConvergence
 ) -> None:
     """Running is not enough, queueing behind the job's own tasks is progress, and a crash loop is a failure."""

@@ -10,7 +10,7 @@ from orch._convergence.wait import is_stuck
 from orch_manager.releases.service_phases import record_rollout_status
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.services.rollout_status import Evidence, judge, start_evaluation
+from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout, start_evaluation
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -59,13 +59,13 @@ class Stack:
         """Returns the exit status, and checks it against the stored phase. The latest changes happen at `now_s`."""
         now_ms, services = EPOCH_MS + round(now_s * 1000), list(self.services.values())
         for service in services:
-            self._judge(service, now_ms)
+            self._evaluate(service, now_ms)
         self.progress = self.reader.evaluate(services, self.tasks, now_ms=now_ms + self._skew_ms)
         status = exit_status(self.progress)
         assert status is None or {service.rollout_phase for service in services} <= PHASES[status]
         return status
 
-    def _judge(self, service: Service, now_ms: int) -> None:
+    def _evaluate(self, service: Service, now_ms: int) -> None:
         task = self.tasks[service.id][-1]
         if not task.meta.created_at_unix_ms:
             task.meta.created_at_unix_ms, task.not_before_unix_ms = now_ms, now_ms + task.spec.restart.delay_ms
@@ -116,7 +116,9 @@ def test_only_an_update_tolerates_failed_slots(*, is_later: bool) -> None:
     web.evaluation.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
     stack.end("web")
     stack.end("web")
-    status = judge(Evidence(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1))
+    status = evaluate_rollout(
+        RolloutInputs(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1)
+    )
     assert status.phase == (objects.ROLLOUT_PHASE_FAILED if is_later else objects.ROLLOUT_PHASE_SUCCEEDED)
 
 

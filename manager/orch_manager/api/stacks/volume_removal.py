@@ -29,12 +29,15 @@ def stack_volumes(reader: StoreReader, stack: str, listing: Sequence[NodeRespons
             if VOLUME_NAME.match(copy.name) and not creator_key(copy.name):
                 by_name.setdefault(copy.name, {})[response.node_id] = copy
     rules = _Rules(reader, stack)
-    found = [each for name, copies in by_name.items() for each in rules.judge(name, copies)]
+    found = [each for name, copies in by_name.items() for each in rules.decide(name, copies)]
     return sorted(found, key=lambda each: (each.name, each.node))
 
 
 class _Rules:
-    """Judges volumes for one stack. A name alone proves nothing: ``shop_x_data`` may be of ``shop`` or ``shop_x``."""
+    """Decides which volumes may be removed with one stack.
+
+    A name alone proves nothing: ``shop_x_data`` may be of ``shop`` or ``shop_x``.
+    """
 
     def __init__(self, reader: StoreReader, name: str) -> None:
         self._reader = reader
@@ -43,7 +46,7 @@ class _Rules:
         self._declared = declarations(stack)
         self._reasons = _reasons_to_keep(reader, stack.id)
 
-    def judge(self, volume: str, copies: dict[str, LocalVolume]) -> Iterator[StackVolume]:
+    def decide(self, volume: str, copies: dict[str, LocalVolume]) -> Iterator[StackVolume]:
         """Yields the decision for each of a volume's copies, which are given by node ID, if it concerns the stack."""
         original = restored_name(volume)
         is_on_record = bool(self._declared.certain(original)) or self._name in self._recorded_stacks(original)

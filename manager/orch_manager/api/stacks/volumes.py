@@ -28,10 +28,10 @@ class StackVolumeApi:
     async def plan(self, stack: str) -> StackVolumesResponse:
         """Returns the copies that concern a stack, and why some must stay."""
         listing, unreachable = await self._ask_nodes("")
-        return StackVolumesResponse(volumes=await self._judge(stack, listing), unreachable_nodes=unreachable)
+        return StackVolumesResponse(volumes=await self._decide(stack, listing), unreachable_nodes=unreachable)
 
     async def remove(self, request: RemoveStackVolumeRequest) -> StackVolumesResponse:
-        """Judges a volume again, and deletes the named copies if they may still go.
+        """Checks a volume again, and deletes the named copies if they may still go.
 
         Raises:
             FailedPrecondition: the stack exists, or its services do.
@@ -39,7 +39,7 @@ class StackVolumeApi:
         name = request.volume
         what = f"cannot remove the volume {name}"
         listing, _ = await self._ask_nodes(name)
-        copies = await self._judge_again(request, listing, what)
+        copies = await self._decide_again(request, listing, what)
         # Nothing slow may come between the decision and the call, or a new task could mount the volume.
         doomed = _deletable(copies)
         call = NodeCall(volume_remove=VolumeRemoveCall(name=name))
@@ -62,15 +62,15 @@ class StackVolumeApi:
         silent = (node for node in self._store.all(Node) if node.id not in answered)
         return listing, sorted(node_name(self._store, node.id) for node in silent)
 
-    async def _judge(self, stack: str, listing: list[NodeResponse]) -> list[StackVolume]:
+    async def _decide(self, stack: str, listing: list[NodeResponse]) -> list[StackVolume]:
         if not stack:  # it would match every volume without a label
             raise InvalidArgument("cannot list the volumes of a stack", "its name is empty", "name the stack")
         return await in_thread(self._store, partial(stack_volumes, self._store, stack, listing))
 
-    async def _judge_again(
+    async def _decide_again(
         self, request: RemoveStackVolumeRequest, listing: list[NodeResponse], what: str
     ) -> list[StackVolume]:
-        copies = [each for each in await self._judge(request.stack, listing) if each.name == request.volume]
+        copies = [each for each in await self._decide(request.stack, listing) if each.name == request.volume]
         for stack in self._store.find(Stack, name=request.stack):
             advice = f"to remove it with its volumes, run: orch stack rm --volumes {request.stack}"
             if not stack.pending_delete:

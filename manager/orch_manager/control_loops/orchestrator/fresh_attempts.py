@@ -19,7 +19,7 @@ def decide(context: ServiceContext) -> Decisions:
     service = context.service
     decisions = Decisions()
     if is_scheduled(service) or is_waiting(service) or service.update_status.state in PAUSED:
-        return decisions  # its tasks are not being judged
+        return decisions  # its tasks are not being evaluated
     delayed = [task for task in context.tasks if _waits_since_before_evaluation(task, context)]
     if not delayed:
         return decisions

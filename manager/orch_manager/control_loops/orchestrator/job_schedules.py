@@ -45,7 +45,7 @@ def decide(context: ServiceContext, timers: Decisions, *, is_paused: bool = Fals
         reason = "it started before the job had a schedule"
         status.runs.add(number=service.spec_version, started_at_unix_ms=started_ms, reason=reason)
     if run := active_run(service):
-        _judge(service, run, context)
+        _evaluate(service, run, context)
     if is_suspended(service):
         status.next_due_unix_ms = status.queued_due_unix_ms = 0
         return service
@@ -99,7 +99,7 @@ def _is_run_waiting(service: Service) -> bool:
     return is_waiting(service) and not has_fallback(service)
 
 
-def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
+def _evaluate(service: Service, run: JobRun, context: ServiceContext) -> None:
     """Ends the run in progress if its tasks are done or its time is up."""
     slots = current_run(service, context.tasks)
     now_ms = context.now_ms

@@ -42,7 +42,7 @@ _START_CHECK_MS: Final = 1000
 
 
 def reconcile(turn: Turn) -> None:
-    """Brings a service's tasks closer to its spec, and judges the result."""
+    """Brings a service's tasks closer to its spec, and evaluates the result."""
     _forget_routes(turn)
     sidecars.follow_stop(turn.transaction, turn.service)
     service = turn.service
@@ -58,12 +58,12 @@ def reconcile(turn: Turn) -> None:
     if not needs_evaluation(turn.transaction, turn.service):
         return
     if turn.transaction.can_stage(Service, service.id):
-        _judge(turn)
+        _evaluate(turn)
     else:
         turn.is_unfinished = True
 
 
-def _judge(turn: Turn) -> None:
+def _evaluate(turn: Turn) -> None:
     context = turn.context()
     attempts = fresh_attempts.decide(context)
     if attempts.actions:

@@ -50,7 +50,7 @@ from orch_model.services.releases import (
     request_failure,
 )
 from orch_model.services.revisions import belongs_to, has_fallback
-from orch_model.services.rollout_status import is_judged_by_requests
+from orch_model.services.rollout_status import needs_error_rate_analysis
 from orch_model.services.vacancies import is_unplaced
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
@@ -277,7 +277,7 @@ def _final_status(
     if has_work_left or len(progress.settled) < slots.desired_count:
         return None
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
-    if is_judged_by_requests(context.service):
+    if needs_error_rate_analysis(context.service):
         since_ms = max(since_ms, context.leader_since_ms)  # the counts of the last leader are gone
     # The update also lasts until the old processes have exited, but one that cannot be killed must not prolong it.
     stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))

@@ -32,7 +32,7 @@ class Turn:
         service_id: a service that exists.
         ids: generates task IDs.
         context: returns the input to the next decision, which includes the writes so far.
-        awaits_reports: `RequestJudge.awaits_reports`.
+        awaits_reports: `ErrorRateAnalyzer.awaits_reports`.
     """
 
     def __init__(

@@ -24,7 +24,7 @@ from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import Route
 
 
-class RouteJudge:
+class RouteHealthChecker:
     """The control loop that decides which routes are failing.
 
     Args:
@@ -75,7 +75,7 @@ class RouteJudge:
         return bool(self._dirty or self._started) or self._is_due()
 
     def step(self, transaction: Transaction) -> int | None:
-        """Judges the requests once per period, and stores the failures that have changed."""
+        """Evaluates the requests once per period, and stores the failures that have changed."""
         now_s = self._clock.monotonic_s()
         if self._is_due():
             self._period_ends_s = now_s + max(self._period_ms(), defaults.HEARTBEAT_PERIOD_MS) / 1000

@@ -45,7 +45,7 @@ class Incident:
     #: The last periods with requests, oldest first.
     _periods: list[Results] = field(default_factory=list)
     #: Their sum as of the last bad one.
-    _evidence: Results = field(default_factory=Results)
+    _recent: Results = field(default_factory=Results)
     #: The periods and the successes since then.
     _calm_periods: int = 0
     _successes: int = 0
@@ -62,13 +62,13 @@ class Incident:
             return
         self.last_bad_s = now_s
         self._calm_periods = self._successes = 0
-        self._evidence = combined(self._periods)
+        self._recent = combined(self._periods)
         # Only a period with errors of its own is a reading, so a burst does not last by staying in the sum.
         # A node counts requests as unanswered only after it has waited itself.
-        duration_s = 0 if _main_cause(self._evidence) == FailingRoute.CAUSE_NO_ANSWER else _DURATION_S
+        duration_s = 0 if _main_cause(self._recent) == FailingRoute.CAUSE_NO_ANSWER else _DURATION_S
         self._alarm = self._alarm.after(now_s, is_bad=True, duration_s=duration_s)
         is_due = self._alarm.is_raised and now_s - self._decided_s >= _DURATION_S
-        is_proven = self._evidence.errors >= defaults.ROUTE_FAILING_ERRORS and is_bad(self._evidence)
+        is_proven = self._recent.errors >= defaults.ROUTE_FAILING_ERRORS and is_bad(self._recent)
         if is_due and is_proven and self._is_news():
             self.failure = self._new_failure()
             self._decided_s = now_s
@@ -76,16 +76,16 @@ class Incident:
     def collect_findings(self, now_s: float) -> None:
         """Adds what the examinations have shown to the route's failure."""
         # After an election, the stored finding stands until there are errors to compare the answers with.
-        if self.failure is None or not self._evidence.errors:
+        if self.failure is None or not self._recent.errors:
             return
-        self.inquiry.collect(self.failure, _cut_off_nodes(self._evidence), self.last_bad_s, now_s)
+        self.inquiry.collect(self.failure, _cut_off_nodes(self._recent), self.last_bad_s, now_s)
         self.failure = copy(self.failure)  # it may be part of a stored service
         self.failure.finding, self.failure.finding_node_id = self.inquiry.conclusion
 
     @property
     def reporting_node_ids(self) -> set[str]:
         """The nodes whose proxies have had the errors."""
-        return {node_id for node_id, errors in self._evidence.errors_by_node.items() if errors}
+        return {node_id for node_id, errors in self._recent.errors_by_node.items() if errors}
 
     def note_repair(self) -> None:
         """Lets a failure end without successes, because something has happened that may have removed its cause."""
@@ -94,11 +94,11 @@ class Incident:
 
     def is_over(self, now_s: float) -> bool:
         """Returns whether the route has recovered, or nothing is known about it any more."""
-        if self._evidence.errors and not is_bad(self._evidence, is_raised=True):
+        if self._recent.errors and not is_bad(self._recent, is_raised=True):
             return True  # stray errors among many successes
         if self._calm_periods < _CALM_PERIODS:
             return False
-        percent = self.failure.error_percent if self.failure else self._evidence.error_percent
+        percent = self.failure.error_percent if self.failure else self._recent.error_percent
         has_recovered = not percent or self._successes * percent / 100 >= _MISSING_ERRORS
         is_repaired = self._periods_since_repair <= self._calm_periods + _LATE_PERIODS
         return has_recovered or is_repaired or now_s - self.last_bad_s >= defaults.ROUTE_SILENCE_MS / 1000
@@ -107,10 +107,10 @@ class Incident:
         """Returns whether the tasks that serve now are not to blame, so that no requests need to show it."""
         if not serving_versions:
             return False
-        if self.failure is not None and not self._evidence.errors:  # it is from an earlier leader
+        if self.failure is not None and not self._recent.errors:  # it is from an earlier leader
             cause, versions = self.failure.cause, set(self.failure.spec_versions)
         else:
-            cause, versions = _main_cause(self._evidence), self._evidence.failing_versions
+            cause, versions = _main_cause(self._recent), self._recent.failing_versions
         if cause == FailingRoute.CAUSE_NO_TASK:
             return has_new_task and not self._outlasts_tasks()
         return bool(versions) and versions.isdisjoint(serving_versions)
@@ -125,26 +125,26 @@ class Incident:
             del periods[0]
 
     def _is_news(self) -> bool:
-        failure, evidence = self.failure, self._evidence
-        if failure is None or abs(evidence.error_percent - failure.error_percent) >= _MARKED_CHANGE:
+        failure, recent = self.failure, self._recent
+        if failure is None or abs(recent.error_percent - failure.error_percent) >= _MARKED_CHANGE:
             return True
-        has_other_cause = evidence.errors_by_cause[failure.cause] < evidence.errors / 4
-        has_spread = bool(failure.node_id) and evidence.errors_by_node[failure.node_id] < evidence.errors * 0.75
-        has_become_critical = failure.error_percent < defaults.ROUTE_CRITICAL_PERCENT <= evidence.error_percent
+        has_other_cause = recent.errors_by_cause[failure.cause] < recent.errors / 4
+        has_spread = bool(failure.node_id) and recent.errors_by_node[failure.node_id] < recent.errors * 0.75
+        has_become_critical = failure.error_percent < defaults.ROUTE_CRITICAL_PERCENT <= recent.error_percent
         return has_other_cause or has_spread or has_become_critical
 
     def _new_failure(self) -> FailingRoute:
-        evidence = self._evidence
+        recent = self._recent
         return FailingRoute(
             host=self.route.host,
             path=self.route.path,
             port=self.route.port,
             protocol=self.route.protocol,
-            cause=_main_cause(evidence),
-            error_percent=round(evidence.error_percent / _PERCENT_STEP) * _PERCENT_STEP,
+            cause=_main_cause(recent),
+            error_percent=round(recent.error_percent / _PERCENT_STEP) * _PERCENT_STEP,
             since_unix_ms=self.since_unix_ms,
-            node_id=_only_failing_node(evidence),
-            spec_versions=sorted(evidence.failing_versions),
+            node_id=_only_failing_node(recent),
+            spec_versions=sorted(recent.failing_versions),
         )
 
 

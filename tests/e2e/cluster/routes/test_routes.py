@@ -205,22 +205,22 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
 @pytest.mark.slow
 def test_a_healthy_release_that_answers_500_is_rolled_back(lab: Lab) -> None:
     """The leader does that within 30 s, and no client is attached."""
-    web = service("judged.example.com", order="start-first")
+    web = service("analysis.example.com", order="start-first")
     web["deploy"]["rollback_config"] = {"order": "start-first", "monitor": "500ms"}
-    lab.deploy("judged", web=web)
-    sites = lab.sites("judged.example.com")
+    lab.deploy("analysis", web=web)
+    sites = lab.sites("analysis.example.com")
     web["deploy"]["update_config"] |= {"monitor": "20s", "failure_action": "rollback"}
     web["environment"] = {"VERSION": "2", "STATUS": "500"}
 
     def is_rolled_back() -> bool:
-        return lab.playground.services()["judged_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
+        return lab.playground.services()["analysis_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
 
     with posting(sites, pause_s=0.1) as tally:
         tally.wait_for_more(20)
-        lab.deploy("judged", "--detach", web=web)
+        lab.deploy("analysis", "--detach", web=web)
         wait_for(is_rolled_back, "the end of the rollback", 30)
     assert {site.post().status for site in sites * 5} == {200}
-    assert "requests, and the stable version" in lab.playground.orch("status", "judged", ok=False).stdout
+    assert "requests, and the stable version" in lab.playground.orch("status", "analysis", ok=False).stdout
 
 
 @pytest.mark.slow

@@ -88,7 +88,7 @@ def test_few_passes(work: str) -> None:
     assert read_all.call_args_list.count(call(VolumeCopy)) < 10
 
 
-def test_warnings_judge_each_service_once() -> None:
+def test_warnings_check_each_service_once() -> None:
     state = running(mounting_service("db", NAMES))
     with patch.object(task_states, "new_task", wraps=task_states.new_task) as new_task:
         policy_warnings(state, list(map(record, NAMES)))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orch_model.services.rollout_status import Evidence, RolloutStatus, has_lasted, judge
+from orch_model.services.rollout_status import RolloutInputs, RolloutStatus, evaluate_rollout, has_lasted
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -29,7 +29,7 @@ def running(for_ms: int, spec_version: int = 2, **fields: Any) -> Task:
 
 
 def rollout_status(service: Service, *tasks: Task) -> RolloutStatus:
-    return judge(Evidence(service, tasks, lambda _node_id: False, NOW))
+    return evaluate_rollout(RolloutInputs(service, tasks, lambda _node_id: False, NOW))
 
 
 @pytest.mark.parametrize(
