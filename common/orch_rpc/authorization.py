@@ -174,8 +174,8 @@ async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
 
 
 def without_team(caller: Caller) -> PermissionDenied:
-    """Returns the error for a deployer who has no team, or for a task that names a missing one."""
-    why = f"there is no team {caller.team}" if caller.team else "a deployer must belong to a team"
+    """Returns the error for a user with the role deploy but no team, or for a task that names a missing team."""
+    why = f"there is no team {caller.team}" if caller.team else "a user with the role deploy must belong to a team"
     advice = f"ask an admin to run: orch cluster user add {caller.id} --team TEAM"
     if caller.id.startswith("task:"):
         advice = "create the team with orch team set, or change the service's x-orch.docker_api_prefix"

@@ -36,7 +36,7 @@ class Callers(Flag):
     ANONYMOUS = auto()
 
     READERS = LOCAL | MANAGER | READ | DEPLOY | ADMIN
-    DEPLOYERS = LOCAL | DEPLOY | ADMIN
+    TEAM_MEMBERS = LOCAL | DEPLOY | ADMIN
     ADMINS = LOCAL | ADMIN
     PEOPLE = LOCAL | READ | DEPLOY | ADMIN
     NODES = MANAGER | WORKER
@@ -80,7 +80,7 @@ class Variants:
 # ---- request kinds ----------------------------------------------------------------
 
 _OBJECT_KINDS: Final = {
-    **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.DEPLOYERS),
+    **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.TEAM_MEMBERS),
     **dict.fromkeys(("task", "node", "cluster"), Callers.ADMINS),
 }
 _NODE_CALLS: Final = {
@@ -94,12 +94,12 @@ _NODE_CALLS: Final = {
     "usage": Callers.READERS,
     "image_tag": Callers.ADMINS,
     "image_remove": Callers.ADMINS,
-    "image_resolve": Callers.DEPLOYERS,
-    "volume_create": Callers.DEPLOYERS,
-    "volume_prune": Callers.DEPLOYERS,
+    "image_resolve": Callers.TEAM_MEMBERS,
+    "volume_create": Callers.TEAM_MEMBERS,
+    "volume_prune": Callers.TEAM_MEMBERS,
     "task_examine": Callers.NOBODY,  # only the leader sends it
     "volume_mark_stale": Callers.NOBODY,  # only the leader sends it
-    "volume_remove": Callers.DEPLOYERS,
+    "volume_remove": Callers.TEAM_MEMBERS,
     "network_examine": Callers.ADMINS,
     "ports_try": Callers.ADMINS,
 }
@@ -108,22 +108,22 @@ _INPUT: Final = "input"
 #: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
 _TASK_RELAYS: Final = dict.fromkeys(
     ("exec", "attach", *sorted(FILE_CALLS), "kill", "pause", "port_forward", "processes", _INPUT),
-    Callers.DEPLOYERS,
+    Callers.TEAM_MEMBERS,
 )
 _NODE_RELAYS: Final = {
-    "image_build": Callers.DEPLOYERS,
-    "image_fetch": Callers.DEPLOYERS,
-    "image_import": Callers.DEPLOYERS,
-    "image_load": Callers.DEPLOYERS,
-    "image_pull": Callers.DEPLOYERS,
+    "image_build": Callers.TEAM_MEMBERS,
+    "image_fetch": Callers.TEAM_MEMBERS,
+    "image_import": Callers.TEAM_MEMBERS,
+    "image_load": Callers.TEAM_MEMBERS,
+    "image_pull": Callers.TEAM_MEMBERS,
     "image_push": Callers.ADMINS,  # uses the cluster's or the node's credentials
     "image_save": Callers.ADMINS,
     "image_prune": Callers.ADMINS,
-    "registry_check": Callers.DEPLOYERS,
-    _INPUT: Callers.DEPLOYERS,
+    "registry_check": Callers.TEAM_MEMBERS,
+    _INPUT: Callers.TEAM_MEMBERS,
 }
 _VOLUME_TRANSFERS: Final = {
-    **dict.fromkeys(("export", "import", "move", "restore", "failover", _INPUT), Callers.DEPLOYERS),
+    **dict.fromkeys(("export", "import", "move", "restore", "failover", _INPUT), Callers.TEAM_MEMBERS),
     "evacuate": Callers.ADMINS,
 }
 
@@ -147,7 +147,7 @@ def _node_relay(request: control.SendToNodeRequest) -> str:
 
 CREATED_KINDS: Final = Variants(lambda request: request.spec.WhichOneof("spec") or "", _OBJECT_KINDS)
 UPDATED_KINDS: Final = Variants(lambda request: kind_name(request.kind), _OBJECT_KINDS)
-REMOVED_KINDS: Final = Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.DEPLOYERS})
+REMOVED_KINDS: Final = Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.TEAM_MEMBERS})
 NODE_CALLS: Final = Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS)
 TASK_RELAYS: Final = Variants(_task_relay, _TASK_RELAYS)
 NODE_RELAYS: Final = Variants(_node_relay, _NODE_RELAYS)

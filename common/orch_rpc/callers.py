@@ -64,7 +64,8 @@ class Caller:
     cluster_id: str = ""
     #: Set only for users.
     user_role: UserRole | None = None
-    #: Limits a user to the objects of this team. Every deployer has one, and so may a task that only reads.
+    #: Limits a user to the objects of this team. Every user with the role deploy has one, and so may a task that only
+    #: reads.
     team: str = ""
     #: When the certificate expires, or 0 without a certificate.
     not_after_unix_ms: int = 0
@@ -93,7 +94,7 @@ class Caller:
     def may_see(self, owner: str) -> bool:
         """Returns whether the caller may read the objects of a team, or with "" those of the administrators.
 
-        Managers and agents both find a task only by this rule, so it also decides whose tasks a deployer may enter.
+        Managers and agents both find a task only by this rule, so it also decides whose tasks a team member may enter.
         """
         return self.team in ("", owner)
 

@@ -48,7 +48,7 @@ class Subject:
     name: str
     role: CertificateRole
     cluster_id: str
-    #: The team of a deployer.
+    #: The team of a user with the role deploy.
     team: str = ""
 
 

@@ -93,7 +93,7 @@ _VIA_LEADER: Final = ServedBy.VIA_LEADER
 
 _ROWS: Final = (
     # ---- Control -------------------------------------------------------------------------------------
-    _write("Control/ApplyStack", Callers.DEPLOYERS, audit_wording.apply, _LEADER, Scope.CHECKED),
+    _write("Control/ApplyStack", Callers.TEAM_MEMBERS, audit_wording.apply, _LEADER, Scope.CHECKED),
     _read("Control/PlanStack", Callers.READERS, "plan [stack {0.spec.name}]", _LEADER, Scope.CHECKED, retried=True),
     _read(
         "Control/DiffStack",
@@ -103,8 +103,8 @@ _ROWS: Final = (
         Scope.CHECKED,
         retried=True,
     ),
-    _write("Control/SetStackStopped", Callers.DEPLOYERS, audit_wording.stop_or_start_stack, _LEADER, Scope.CHECKED),
-    _write("Control/RemoveStack", Callers.DEPLOYERS, "remove [stack {0.name}]", _LEADER, Scope.CHECKED),
+    _write("Control/SetStackStopped", Callers.TEAM_MEMBERS, audit_wording.stop_or_start_stack, _LEADER, Scope.CHECKED),
+    _write("Control/RemoveStack", Callers.TEAM_MEMBERS, "remove [stack {0.name}]", _LEADER, Scope.CHECKED),
     _read("Control/ListStackVolumes", Callers.ADMINS, "list the volumes of [stack {0.stack}]", _LEADER, retried=True),
     _write("Control/RemoveStackVolume", Callers.ADMINS, "remove [volume {0.volume}]", _LEADER),
     _read("Control/Get", Callers.READERS, audit_wording.get, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True),
@@ -119,7 +119,7 @@ _ROWS: Final = (
     ),
     _write(
         "Control/Create",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.create,
         _LEADER,
         Scope.CHECKED,
@@ -127,7 +127,7 @@ _ROWS: Final = (
     ),
     _write(
         "Control/Update",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.update,
         _LEADER,
         Scope.CHECKED,
@@ -135,18 +135,18 @@ _ROWS: Final = (
     ),
     _write(
         "Control/Remove",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.remove,
         _LEADER,
         Scope.CHECKED,
         variants=caller_categories.REMOVED_KINDS,
     ),
-    _write("Control/ScaleServices", Callers.DEPLOYERS, audit_wording.scale, _LEADER, Scope.CHECKED),
-    _write("Control/Rebalance", Callers.DEPLOYERS, audit_wording.rebalance, _LEADER, Scope.FILTERED),
-    _read("Control/PlanScale", Callers.DEPLOYERS, audit_wording.plan_scale, _LEADER, Scope.CHECKED, retried=True),
+    _write("Control/ScaleServices", Callers.TEAM_MEMBERS, audit_wording.scale, _LEADER, Scope.CHECKED),
+    _write("Control/Rebalance", Callers.TEAM_MEMBERS, audit_wording.rebalance, _LEADER, Scope.FILTERED),
+    _read("Control/PlanScale", Callers.TEAM_MEMBERS, audit_wording.plan_scale, _LEADER, Scope.CHECKED, retried=True),
     _read(
         "Control/PlanUpdate",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.plan_update,
         _LEADER,
         Scope.CHECKED,
@@ -155,14 +155,14 @@ _ROWS: Final = (
     ),
     _read(
         "Control/PlanSetStackStopped",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.plan_stop_or_start,
         _LEADER,
         Scope.CHECKED,
         retried=True,
     ),
     _read("Control/PlanNodeRemoval", Callers.ADMINS, audit_wording.plan_removal, _LEADER, retried=True),
-    _read("Control/PlanRestore", Callers.DEPLOYERS, audit_wording.plan_restore, _LEADER, Scope.CHECKED),
+    _read("Control/PlanRestore", Callers.TEAM_MEMBERS, audit_wording.plan_restore, _LEADER, Scope.CHECKED),
     _write("Control/SetTeam", Callers.ADMINS, audit_wording.set_team, _LEADER),
     _read("Control/ListTeams", Callers.READERS, "list the teams", _HERE, Scope.FILTERED, retried=True),
     _write("Control/RemoveTeam", Callers.ADMINS, "remove [team {0.name}]", _LEADER),
@@ -201,7 +201,7 @@ _ROWS: Final = (
     _write("Control/Migrate", Callers.ADMINS, audit_wording.migrate, _VIA_LEADER, outlasts_leadership=True),
     _write("Control/SetLogin", Callers.ADMINS, "store the cluster's login for [registry {0.login.registry}]", _LEADER),
     _read("Control/ListLogins", Callers.READERS, "list the registry logins", _HERE, Scope.FILTERED, retried=True),
-    _write("Control/RemoveLogin", Callers.DEPLOYERS, audit_wording.remove_login, _LEADER, Scope.CHECKED),
+    _write("Control/RemoveLogin", Callers.TEAM_MEMBERS, audit_wording.remove_login, _LEADER, Scope.CHECKED),
     _write(
         "Control/AddDestination",
         Callers.ADMINS,
@@ -232,10 +232,10 @@ _ROWS: Final = (
         retried=True,
     ),
     _read("Control/ListBackups", Callers.READERS, "list the backups", _LEADER, Scope.FILTERED, retried=True),
-    _write("Control/RunBackups", Callers.DEPLOYERS, audit_wording.on_backups("back up"), _VIA_LEADER, Scope.CHECKED),
+    _write("Control/RunBackups", Callers.TEAM_MEMBERS, audit_wording.on_backups("back up"), _VIA_LEADER, Scope.CHECKED),
     _write(
         "Control/CheckBackups",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.on_backups("check the backups of"),
         _VIA_LEADER,
         Scope.CHECKED,
@@ -257,7 +257,7 @@ _ROWS: Final = (
     _read("Control/Logs", Callers.READERS, audit_wording.logs, _VIA_LEADER, Scope.CHECKED, teams_on_worker=True),
     _write(
         "Control/Exec",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.enter_task,
         _VIA_LEADER,
         Scope.CHECKED,
@@ -266,7 +266,7 @@ _ROWS: Final = (
     ),
     _write(
         "Control/SendToNode",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.send_to_node,
         _VIA_LEADER,
         Scope.UNOWNED,
@@ -274,7 +274,7 @@ _ROWS: Final = (
     ),
     _write(
         "Control/TransferVolume",
-        Callers.DEPLOYERS,
+        Callers.TEAM_MEMBERS,
         audit_wording.transfer_volume,
         _VIA_LEADER,
         Scope.CHECKED,

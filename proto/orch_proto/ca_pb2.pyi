@@ -194,7 +194,7 @@ class IssueUserCertificateRequest(_message.Message):
     user: _builtins.str
     role: Global___UserRole.ValueType
     team: _builtins.str
-    """The team of a deployer."""
+    """The team of a user with the role deploy."""
     lifetime_ms: _builtins.int
     def __init__(
         self,

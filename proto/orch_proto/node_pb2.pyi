@@ -884,7 +884,7 @@ class VolumePruneCall(_message.Message):
     Safe: the manager allows only anonymous volumes.
     """
     team: _builtins.str
-    """Set by the manager for a deployer: other owners' volumes are kept.
+    """Set by the manager for a team member: other owners' volumes are kept.
     Safe: the manager sets it.
     """
     @_builtins.property
@@ -1013,7 +1013,7 @@ class VolumeRemoveCall(_message.Message):
     names_copy: _builtins.bool
     """The user has named this node's copy, so it is deleted even if it is diverged or orphaned."""
     team: _builtins.str
-    """Set by the manager for a deployer: the volume must be an anonymous one of theirs.
+    """Set by the manager for a team member: the volume must be an anonymous one of theirs.
     Safe: the manager sets it.
     """
     def __init__(
@@ -3332,7 +3332,7 @@ class RelayCall(_message.Message):
     Safe: the server overwrites it.
     """
     team: _builtins.str
-    """Set by the manager for the image calls of a deployer (orch_model/access/image_scope.py).
+    """Set by the manager for the image calls of a team member (orch_model/access/image_scope.py).
     Safe: the server overwrites it.
     """
     @_builtins.property

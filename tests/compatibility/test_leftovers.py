@@ -17,7 +17,7 @@ from orch_rpc.request_parsing import parse_request
 
 
 def test_only_the_prefix_that_became_a_team_acts_as_that_team() -> None:
-    """Certificates and sockets with any other prefix, and deployers without one, stay refused."""
+    """Certificates and sockets with any other prefix, and team members without one, stay refused."""
     teams = {"shop": Team(name="shop", former_prefix="shop-"), "blog": Team(name="blog")}
     stated = ["shop", "shop-", "shop_", "shop-eu", "blog", "blog-", ""]
     assert [each for each in stated if not lacks_team(teams, "deploy", each)] == ["shop", "shop-", "blog"]
@@ -25,7 +25,7 @@ def test_only_the_prefix_that_became_a_team_acts_as_that_team() -> None:
 
 @pytest.mark.parametrize("prefix", ["shop", "shop-"])
 def test_a_former_guest_of_a_network_stays_a_guest(prefix: str) -> None:
-    """A deployer chose its aliases, so they are not trusted."""
+    """A team member chose its aliases, so they are not trusted."""
     network = Network(formerly_shared_with=[prefix])
     guest, other = (Service(spec={"annotations": {"name": name}}) for name in ("shop-web", "shopping"))
     assert is_guest(State(), guest, network)

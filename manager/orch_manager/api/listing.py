@@ -92,7 +92,7 @@ class Lister:
         store = self._store
         revision = _REVISION.fullmatch(request.changed_since)
         since = int(revision[1]) if revision else -1
-        # A deployer must not learn the IDs of others' objects, and sees a network once it is shared.
+        # A team member must not learn the IDs of others' objects, and sees a network once it is shared.
         changes = None if current_call().caller.team else store.changes_since(since)
         if changes is not None:
             written = {change.object_id for change in changes if change.kind is kind}

@@ -148,7 +148,7 @@ class ControlService(ControlServicer):
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what a deploy would change."""
         del context
-        may_deploy = bool(category_of(current_call().caller) & Callers.DEPLOYERS)
+        may_deploy = bool(category_of(current_call().caller) & Callers.TEAM_MEMBERS)
         return await self.stacks.plan(request, read_only=not may_deploy)
 
     async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:

@@ -1,1 +1,1 @@
-"""Access control for deployers: what their team may see and change, and the lookup of names."""
+"""Access control for team members: what their team may see and change, and the lookup of names."""

@@ -299,9 +299,13 @@ class CAService(WebUiSessionService, CAServicer):
         if role is None:
             raise InvalidArgument(what, "it needs a role", "pass --role admin, deploy or read")
         if request.team and role is not CertificateRole.USER_DEPLOY:
-            raise InvalidArgument(what, "only a deployer belongs to a team", "leave out --team or --role")
+            raise InvalidArgument(
+                what, "only a user with the role deploy belongs to a team", "leave out --team or --role"
+            )
         if not request.team and role is CertificateRole.USER_DEPLOY:
-            raise InvalidArgument(what, "a deployer must belong to a team", "add --team TEAM, or use --role admin")
+            raise InvalidArgument(
+                what, "a user with the role deploy must belong to a team", "add --team TEAM, or use --role admin"
+            )
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
         caller = current_call().caller
 

@@ -34,7 +34,7 @@ def all_teams(reader: StoreReader) -> TeamsByName:
 
 
 def team_of(reader: StoreReader, owner: str) -> Team:
-    """Returns an owner's permissions and quota. The administrators get an empty team, with no quota or constraint."""
+    """Returns an owner's permissions and quota. For the administrators, the result has no quota or constraint."""
     return all_teams(reader).get(owner) or Team(name=owner)
 
 

@@ -1,4 +1,4 @@
-"""Deployers send specs of standalone containers that no client would write."""
+"""Team members send specs of standalone containers that no client would write."""
 
 from __future__ import annotations
 

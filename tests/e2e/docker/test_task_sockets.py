@@ -65,8 +65,8 @@ def test_a_team_limits_the_socket(deployed: Playground, api: ApiClient) -> None:
     assert "Read-only" in deployed.orch("exec", "api_limited", "touch", "/dev/orch/file", ok=False).stderr
 
 
-def test_deployer_gains_no_rights(deployed: Playground) -> None:
-    """A deployer can neither change nor enter a task whose socket has the admin role."""
+def test_team_member_gains_no_rights(deployed: Playground) -> None:
+    """A team member can neither change nor enter a task whose socket has the admin role."""
     user, current = act_as("dora", UserRole.DEPLOY, "robot"), deployed.services()["api_admin"]
     update, enter = control.UpdateRequest(kind=OBJECT_KIND_SERVICE, id=current.id), control.ExecRequest()
     update.spec.service.CopyFrom(current.spec)

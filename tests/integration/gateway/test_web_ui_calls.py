@@ -62,7 +62,7 @@ async def _stack_names(page: ClientWebSocketResponse) -> set[str]:
 
 @pytest.mark.slow
 def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
-    """A deployer never shares the feed of somebody who sees more."""
+    """A team member never shares the feed of somebody who sees more."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
@@ -70,8 +70,8 @@ def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
             await _create(manager, "bank")
             async with manager.control() as stub:
                 await stub.SetTeam(SetTeamRequest(team={"name": "shop"}), timeout=WAIT_S)
-            deployer = Principal("sam", UserRole.DEPLOY, "shop")
-            async with _page(manager, _ADMIN, feeds) as everything, _page(manager, deployer, feeds) as own:
+            team_member = Principal("sam", UserRole.DEPLOY, "shop")
+            async with _page(manager, _ADMIN, feeds) as everything, _page(manager, team_member, feeds) as own:
                 assert await _stack_names(everything) == {"bank"}
                 await _create(manager, "vault")
                 await _create(manager, "shop")

@@ -23,7 +23,7 @@ from support.manager.process_harness import attached, with_manager
 from support.simulation.wire_agent import WireAgent, web_stack
 
 READER = Principal("rita", UserRole.READ)
-DEPLOYER = Principal("lee", UserRole.DEPLOY, "blog")
+TEAM_MEMBER = Principal("lee", UserRole.DEPLOY, "blog")
 Answers = AsyncGenerator[dict[str, Any]]
 
 
@@ -136,25 +136,25 @@ def test_events_are_paged_and_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_deployer_sees_nothing_of_other_stacks(tmp_path: Path) -> None:
+def test_a_team_member_sees_nothing_of_other_stacks(tmp_path: Path) -> None:
     """That holds while another user's page shares its listing of volumes."""
 
     async def scenario(pages: Pages) -> None:
         await pages.agent.control.SetTeam(SetTeamRequest(team={"name": "blog"}))
         for target in ({"stack": "shop"}, {"targets": ["shop_web"]}, {"targets": list(pages.agent.tasks)}):
-            async with pages.call("logs", DEPLOYER, **target) as answers:
+            async with pages.call("logs", TEAM_MEMBER, **target) as answers:
                 await anext(answers)
                 with pytest.raises(OrchError) as caught:
                     await anext(answers)
                 assert isinstance(caught.value, NotFound | PermissionDenied)
-        async with pages.call("volumes") as others, pages.call("volumes", DEPLOYER) as answers:
+        async with pages.call("volumes") as others, pages.call("volumes", TEAM_MEMBER) as answers:
             await anext(others)
             assert (await anext(others))["copies"]
             assert [(await anext(answers))["copies"] for _ in range(2)] == [[], []]
-        async with pages.call("volumes.sizes", DEPLOYER) as answers:
+        async with pages.call("volumes.sizes", TEAM_MEMBER) as answers:
             assert await anext(answers) == {"copies": []}
         while "shop" not in str(await pages.events(level=EVENT_LEVEL_CHANGE)):
             pass
-        assert "shop" not in str(await pages.events(DEPLOYER))
+        assert "shop" not in str(await pages.events(TEAM_MEMBER))
 
     check(tmp_path, scenario)

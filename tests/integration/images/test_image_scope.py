@@ -1,4 +1,4 @@
-"""What a deployer or a hostile archive can put into the image store."""
+"""What a team member or a hostile archive can put into the image store."""
 
 import gzip
 import io
@@ -37,7 +37,7 @@ def test_only_stack_names_are_in_scope() -> None:
 
 
 def test_layer_holds_only_what_its_digest_covers(tmp_path: Path) -> None:
-    """A deployer cannot plant a world-writable root directory under the digest of somebody else's layer."""
+    """A team member cannot plant a world-writable root directory under the digest of somebody else's layer."""
     layers = ImageStore(tmp_path, durable=False, scope=ImageScope("shop")).layers
     tree = layers.stage() / "diff"
     (tree / "folder").mkdir(parents=True)

@@ -156,7 +156,10 @@ def test_32_bit_images_run_on_their_64_bit_architecture() -> None:
 
 
 def test_an_index_never_replaces_an_image_id(store: ImageStore, registry: FaultyRegistry) -> None:
-    """An ID also reads as a tag of the repository sha256, where a deployer can load an index that lists its image."""
+    """An ID also reads as a tag of the repository sha256.
+
+    A team member can load an index there that lists the image.
+    """
     top = publish(registry, ["amd64", "386"])
     other, pinned = pulled(store, registry), pulled(store, registry, "linux/386")
     top["annotations"] = {"io.containerd.image.name": f"sha256@{top['digest']}"}

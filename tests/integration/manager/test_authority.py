@@ -459,7 +459,7 @@ def test_root_rotation_causes_no_downtime(tmp_path: Path) -> None:
 
 
 def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
-    """A reader cannot write, a deployer can change only the team's objects, and invalid requests are rejected."""
+    """A reader cannot write, a team member can change only the team's objects, and invalid requests are rejected."""
 
     async def scenario(manager: RealManager) -> None:
         async def user(name: str, **fields: object) -> Identity:
@@ -475,8 +475,8 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
             with pytest.raises(PermissionDenied, match=r"user rita \(read\) may not do this"), rpc_errors("deploy"):
                 await api.RemoveStack(control.RemoveStackRequest(name="shop"))
         await manager.add_team("shop")
-        deployer = await user("dave", role=ca.USER_ROLE_DEPLOY, team="shop")
-        async with manager.as_identity(deployer) as (_, api):
+        team_member = await user("dave", role=ca.USER_ROLE_DEPLOY, team="shop")
+        async with manager.as_identity(team_member) as (_, api):
             request = control.CreateRequest()
             request.spec.secret.annotations.name = "shop_key"
             request.spec.secret.data = b"x"
@@ -485,11 +485,11 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
             with pytest.raises(PermissionDenied, match="does not belong to team shop"), rpc_errors("create"):
                 await api.Create(request)
             with pytest.raises(PermissionDenied, match=r"user dave \(deploy, team shop\)"), rpc_errors("token"):
-                async with manager.as_identity(deployer) as (authority, _):
+                async with manager.as_identity(team_member) as (authority, _):
                     await authority.JoinTokens(ca.JoinTokensRequest())
         for fields, why in (
             ({"role": ca.USER_ROLE_UNSPECIFIED}, "it needs a role"),
-            ({"role": ca.USER_ROLE_READ, "team": "shop"}, "only a deployer"),
+            ({"role": ca.USER_ROLE_READ, "team": "shop"}, "only a user with the role deploy"),
             ({"role": ca.USER_ROLE_DEPLOY}, "must belong to a team"),
             ({"role": ca.USER_ROLE_DEPLOY, "team": "shop-"}, "there is no team shop-"),
             ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366d"),

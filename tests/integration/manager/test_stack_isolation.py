@@ -1,4 +1,4 @@
-"""What deployers and readers can reach, against a real manager process."""
+"""What team members and readers can reach, against a real manager process."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def drain(stream: Any) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_a_deployer_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
+def test_a_team_member_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
     """Permissions, objects, changes, logs and commands are available to the stack's owner only."""
 
     async def scenario(manager: ManagerProcess) -> None:

@@ -37,7 +37,7 @@ def web(replicas: int = 1, name: str = "shop_web", stack: str = "shop") -> contr
     return spec
 
 
-class DeployerClient:
+class TeamMemberClient:
     """Calls the manager as a member of the team ``shop``."""
 
     def __init__(self, stub: Any) -> None:
@@ -63,12 +63,12 @@ class DeployerClient:
 
 
 @pytest.mark.slow
-def test_a_deployer_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
+def test_a_team_member_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
     """Labelled objects form a stack with history. Refused requests leave no trace, and removal frees names at once."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
-            client = DeployerClient(agent.control)
+            client = TeamMemberClient(agent.control)
             await agent.control.SetTeam(control.SetTeamRequest(team={"name": "shop", "tasks": 2}))
             await client.create(labelled("network", "shop_net"))
             await client.create(web())
@@ -108,7 +108,7 @@ def test_concurrent_requests_form_one_release(tmp_path: Path) -> None:
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.SetTeam(control.SetTeamRequest(team={"name": "shop"}))
-            client = DeployerClient(agent.control)
+            client = TeamMemberClient(agent.control)
             await client.create(labelled("network", "shop_net"))
             await asyncio.gather(*(client.create(web(0, f"shop_{number}")) for number in range(10)))
             current = (await client.stack()).current
@@ -156,7 +156,7 @@ def test_the_author_is_the_caller_in_every_kind_of_request(tmp_path: Path) -> No
                 await agent.control.ApplyStack(request, metadata=metadata)
                 creating = control.CreateRequest(spec=labelled("network", f"shop_created{number}"))
                 await agent.control.Create(creating, metadata=metadata)
-                stack = await DeployerClient(agent.control).stack()
+                stack = await TeamMemberClient(agent.control).stack()
                 assert (stack.history[0].author, stack.current.author) == (author, author)
 
     with_manager(tmp_path, scenario)

@@ -41,7 +41,7 @@ from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import NotFound
 from orch_runtime.supervisor.log_writer import LogFile, timestamp
 from orch_support.clock import now_unix_ms
-from support.rpc.team_samples import DEPLOYER
+from support.rpc.team_samples import TEAM_MEMBER
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.virtual_time import run
 
@@ -163,7 +163,7 @@ async def test_what_is_gone_is_found_by_name_slot_and_id(world: World) -> None:
     assert await world.read("shop_web") == await world.read(stack="shop") == ["one", "two"]
     assert await world.read("shop") == ["one", "two"]
     with pytest.raises(NotFound):
-        await world.read("shop", caller=DEPLOYER)
+        await world.read("shop", caller=TEAM_MEMBER)
     for target in ("shop_web.2", task.id, task.id[:12], f"shop_web.2.{task.id}"):
         assert await world.read(target) == ["two"]
     assert await world.read("shop_web", since_unix_ms=now_unix_ms() + 10**6) == []
@@ -183,16 +183,20 @@ async def test_a_team_reads_nothing_of_earlier_owners_of_its_names(world: World)
     world.write(1, "administrators")
     await world.cluster.store.update(create, reason="test")
     task = world.write(2, "first team", team="shop")
-    assert await world.read(stack="shop", caller=DEPLOYER) == ["first team"]
+    assert await world.read(stack="shop", caller=TEAM_MEMBER) == ["first team"]
     await world.cluster.store.update(partial(remove_team, RemoveTeamRequest(name="shop")), reason="test")
     world.write(3, "adopted", service_id=await world.deploy())
     await world.cluster.store.update(create, reason="test")
     for target in ("shop_web", "shop_web.1"):
-        assert await world.read(target, caller=DEPLOYER) == ["adopted"]
-    assert await world.read(stack="shop", caller=DEPLOYER) == await world.read("shop", caller=DEPLOYER) == ["adopted"]
+        assert await world.read(target, caller=TEAM_MEMBER) == ["adopted"]
+    assert (
+        await world.read(stack="shop", caller=TEAM_MEMBER)
+        == await world.read("shop", caller=TEAM_MEMBER)
+        == ["adopted"]
+    )
     for target in (task.id, f"shop_web.1.{task.id}"):
         with pytest.raises(NotFound):
-            await world.read(target, caller=DEPLOYER)
+            await world.read(target, caller=TEAM_MEMBER)
     assert len(await world.read("shop_web")) == 3
 
 

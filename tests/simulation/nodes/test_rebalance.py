@@ -28,7 +28,7 @@ from support.simulation.cluster import service, stack
 from support.simulation.pod_harness import member
 from support.simulation.random_events import random_event, set_drained
 from support.simulation.shop_harness import START_FIRST, V2, VOLUME, Cluster, History, shop, spread, web_tasks
-from support.simulation.team_harness import DEPLOYER
+from support.simulation.team_harness import TEAM_MEMBER
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow
@@ -210,13 +210,13 @@ def test_a_sidecar_without_a_task_holds_its_pod(fields: str) -> None:
     run(scenario())
 
 
-def test_deployers_move_only_what_they_may_change() -> None:
-    """A deployer neither sees nor moves other owners' stacks."""
+def test_team_members_move_only_what_they_may_change() -> None:
+    """A team member neither sees nor moves other owners' stacks."""
 
     async def scenario() -> None:
         async with crowded(stack(service("web", 3, stack="blog"), name="blog"), stack(service("web", 3))) as cluster:
             await cluster.set_team()
-            calling_as(DEPLOYER, "Control/Rebalance")
+            calling_as(TEAM_MEMBER, "Control/Rebalance")
             for name in ("blog", "blog_web"):
                 with pytest.raises(NotFound):
                     await ask(cluster, name)

@@ -306,7 +306,7 @@ async def test_a_team_routes_only_its_domains(world: World) -> None:
 
 @simulated
 async def test_an_attacker_takes_no_host_and_reads_no_key(world: World) -> None:
-    """A deployer gets neither another stack's host, path, name or certificate, nor a new domain."""
+    """A team member gets neither another stack's host, path, name or certificate, nor a new domain."""
     key = pem("*.x.test", "*.evil.test")
     await world.deploy(key=key, web=web("{host: a.x.test, certificate: pem}"))
     await world.allow("evil", "*.test")  # far too generous

@@ -168,7 +168,7 @@ def test_a_rollback_is_admitted_like_an_update() -> None:
 def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
     """The other stack's next task could not start without it. The secret goes with the last service that uses it."""
 
-    async def as_deployer(cluster: SimulatedCluster, owner: StackSpec) -> None:
+    async def as_team_member(cluster: SimulatedCluster, owner: StackSpec) -> None:
         dave = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team="shop")
         calling_as(dave, "Control/ApplyStack")
         with pytest.raises(FailedPrecondition, match="but a service outside your stacks still uses"):
@@ -192,7 +192,7 @@ def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
         assert len(cluster.store.all(Secret)) == 1
         with pytest.raises(FailedPrecondition, match="service blog_app still uses"):
             await cluster.apply(owner)
-        await asyncio.create_task(as_deployer(cluster, owner))
+        await asyncio.create_task(as_team_member(cluster, owner))
         await cluster.remove("blog")
         await asyncio.sleep(30)
         assert (cluster.store.all(Secret), cluster.store.all(Stack)) == ([], [])

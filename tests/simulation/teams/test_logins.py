@@ -143,7 +143,7 @@ def test_a_new_stack_does_not_inherit_the_login_of_a_removed_one() -> None:
     run(scenario())
 
 
-def test_a_deployer_sees_and_removes_only_own_logins() -> None:
+def test_a_team_member_sees_and_removes_only_own_logins() -> None:
     """The cluster's login is not among them."""
 
     async def scenario() -> None:

@@ -18,7 +18,7 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, PolicyRefusal
 from support.simulation.cluster import service, stack
-from support.simulation.team_harness import DEPLOYER, TeamCluster, with_teams
+from support.simulation.team_harness import TEAM_MEMBER, TeamCluster, with_teams
 
 #: What a refusal names, and the settings of a container that cause it, in protobuf's text format.
 CONTAINERS = {
@@ -68,21 +68,21 @@ def writes(cluster: TeamCluster, caller: Caller, spec: ServiceSpec, **external: 
 async def test_a_service_does_not_reach_its_node_or_another_team(cluster: TeamCluster) -> None:
     """The refusal names the setting."""
     await cluster.deploy(LOCAL, stack(service("web", 0, stack="blog"), name="blog"))
-    await cluster.deploy(DEPLOYER, stack(web()))
+    await cluster.deploy(TEAM_MEMBER, stack(web()))
     cases = {what: f"task {{container {{{fields}}}}}" for what, fields in CONTAINERS.items()}
     cases["port 22"] = "endpoint {ports {published_port: 22 target_port: 22}}"
-    for caller, what in product((DEPLOYER, LOCAL), cases):
+    for caller, what in product((TEAM_MEMBER, LOCAL), cases):
         for write in writes(cluster, caller, web(cases[what])):
             with pytest.raises(PermissionDenied, match=f"uses {what}"):
                 await write
     with pytest.raises(PermissionDenied, match="uses service blog_web"):
-        await cluster.update(DEPLOYER, "shop_web", spec={"service": web('depends_on {service: "blog_web"}')})
+        await cluster.update(TEAM_MEMBER, "shop_web", spec={"service": web('depends_on {service: "blog_web"}')})
 
 
 @with_teams
 async def test_a_service_names_no_foreign_object(cluster: TeamCluster) -> None:
-    """A deployer gets the same answer whether or not it exists, and an ID does not reveal its name."""
-    await cluster.deploy(DEPLOYER, stack(web()))
+    """A team member gets the same answer whether or not it exists, and an ID does not reveal its name."""
+    await cluster.deploy(TEAM_MEMBER, stack(web()))
 
     async def refusals(caller: Caller, kind: str, fields: str, reference: str) -> list[str]:
         found = []
@@ -99,11 +99,11 @@ async def test_a_service_names_no_foreign_object(cluster: TeamCluster) -> None:
         ("blog_conf", "config", 'container {configs {config_id: "REF" config_name: "REF"}}'),
         ("blog_net", "network", 'networks {target: "REF"}'),
     ):
-        missing = await refusals(DEPLOYER, kind, fields, name)
+        missing = await refusals(TEAM_MEMBER, kind, fields, name)
         content = {} if kind == "network" else {"data": b"x"}
         created = await cluster.create(LOCAL, **{kind: {"annotations": {"name": name}, **content}})
-        assert await refusals(DEPLOYER, kind, fields, name) == missing
-        assert name not in str(await refusals(DEPLOYER, kind, fields, getattr(created.object, kind).id))
+        assert await refusals(TEAM_MEMBER, kind, fields, name) == missing
+        assert name not in str(await refusals(TEAM_MEMBER, kind, fields, getattr(created.object, kind).id))
         assert all(f"uses {kind} {name}" in text for text in (await refusals(LOCAL, kind, fields, name))[:3])
 
 
@@ -121,7 +121,7 @@ async def test_networks_and_volumes_do_not_reach_the_node(cluster: TeamCluster) 
         ("volume", {"driver_options": {"type": "proc", "device": "proc"}}, "uses privileged"),
         ("volume", {"driver_options": {"type": "tmpfs", "device": "tmpfs", "o": "huge=always"}}, "the tmpfs option"),
     ]
-    for caller, (kind, fields, why) in product((DEPLOYER, LOCAL), cases):
+    for caller, (kind, fields, why) in product((TEAM_MEMBER, LOCAL), cases):
         spec = {"annotations": {"name": "shop_a"}, **fields}
         requests: dict[str, Any] = {
             "Create": control.CreateRequest(spec={kind: spec}),
@@ -137,7 +137,7 @@ async def test_networks_and_volumes_do_not_reach_the_node(cluster: TeamCluster) 
 
 @with_teams
 async def test_a_withdrawn_privilege_stays_out_of_reach(cluster: TeamCluster) -> None:
-    """It cannot be withdrawn while a deployer could enter a stopping task that has it, and no rollback restores it."""
+    """It stays while a team member could enter a stopping task that has it, and no rollback restores it."""
     cluster.behaviour.stop_s = 5
     await cluster.set_team(privileges=["privileged"])
     await cluster.deploy(LOCAL, stack(web("task {container {privileges {privileged: true}}}", 1)))
@@ -149,9 +149,9 @@ async def test_a_withdrawn_privilege_stays_out_of_reach(cluster: TeamCluster) ->
     await asyncio.sleep(15)
     assert "can no longer be rolled back" in str(await cluster.set_team())
     with pytest.raises(FailedPrecondition):
-        await cluster.update(DEPLOYER, "shop_web", rollback=True)
+        await cluster.update(TEAM_MEMBER, "shop_web", rollback=True)
     with pytest.raises(PermissionDenied, match="uses privileged"):
-        await cluster.deploy(DEPLOYER, StackSpec(name="shop"), rollback={"to_release": 1})
+        await cluster.deploy(TEAM_MEMBER, StackSpec(name="shop"), rollback={"to_release": 1})
 
 
 @with_teams

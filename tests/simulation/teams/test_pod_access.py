@@ -16,7 +16,7 @@ from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from support.simulation.cluster import stack
 from support.simulation.costs import lines_run
 from support.simulation.pod_harness import PodCluster, member, simulate, simulated
-from support.simulation.team_harness import DEPLOYER, SERVICE
+from support.simulation.team_harness import SERVICE, TEAM_MEMBER
 
 
 def privileged(name: str, target: str = "") -> ServiceSpec:
@@ -69,7 +69,7 @@ async def test_a_pod_has_one_owner(cluster: PodCluster) -> None:
     await cluster.set_team()
     for name, target in (("vpn", ""), ("blog-app", "vpn"), ("shop-vpn", "")):
         await cluster.create(LOCAL, service=without_stack(name, target))
-    for caller in (DEPLOYER, LOCAL):
+    for caller in (TEAM_MEMBER, LOCAL):
         with pytest.raises(PermissionDenied, match="uses service vpn"):
             await cluster.create(caller, service=without_stack("shop-spy", "vpn"))
     with pytest.raises(FailedPrecondition, match="another owner"):
@@ -87,21 +87,21 @@ async def test_a_team_cannot_replace_the_missing_target_of_others(cluster: PodCl
     await asyncio.sleep(5)
     await cluster.set_team()
     with pytest.raises(FailedPrecondition, match="another owner"):
-        await cluster.create(DEPLOYER, service=without_stack("shop-vpn"))
+        await cluster.create(TEAM_MEMBER, service=without_stack("shop-vpn"))
 
 
 @simulated
 async def test_no_member_exceeds_the_permissions(cluster: PodCluster) -> None:
-    """An administrator cannot put privileges beside what a deployer wrote. A pod stays within its stack."""
+    """An administrator cannot put privileges beside what a team member wrote. A pod stays within its stack."""
     await cluster.set_team()
-    await cluster.deploy(DEPLOYER, stack(member("vpn"), member("app", "vpn")))
+    await cluster.deploy(TEAM_MEMBER, stack(member("vpn"), member("app", "vpn")))
     for spec in (privileged("vpn"), privileged("log", "vpn")):
         with pytest.raises(PermissionDenied, match="uses privileged"):
             await cluster.deploy(LOCAL, stack(spec))
     stranger = member("spy", "vpn")
     stranger.annotations.labels[NAMESPACE_LABEL] = "shop-2"
     with pytest.raises(FailedPrecondition, match="not a service of the same stack"):
-        await cluster.create(DEPLOYER, service=stranger)
+        await cluster.create(TEAM_MEMBER, service=stranger)
 
 
 @pytest.mark.parametrize("what", ["the sysctl", "privileged"])
@@ -130,8 +130,8 @@ async def test_a_pod_has_few_members(cluster: PodCluster) -> None:
     star = [member(f"s{number}", "s0" * bool(number), replicas=0) for number in range(17)]
     for specs in (chain, star):
         with pytest.raises(FailedPrecondition, match="at most 16 services"):
-            await cluster.deploy(DEPLOYER, stack(*specs))
-    await cluster.deploy(DEPLOYER, stack(*chain[:16]))
+            await cluster.deploy(TEAM_MEMBER, stack(*specs))
+    await cluster.deploy(TEAM_MEMBER, stack(*chain[:16]))
 
 
 @simulated
@@ -142,6 +142,8 @@ async def test_repeated_targets_add_no_work_to_a_rebalance(cluster: PodCluster) 
     totals = []
     for count in (1, 1000):
         with lines_run("orch_manager.state.pods") as lines:
-            await cluster.call(DEPLOYER, "Rebalance", control.RebalanceRequest(targets=["shop"] * count, dry_run=True))
+            await cluster.call(
+                TEAM_MEMBER, "Rebalance", control.RebalanceRequest(targets=["shop"] * count, dry_run=True)
+            )
         totals.append(lines.total())
     assert totals[1] < 2 * totals[0]

@@ -16,7 +16,7 @@ from orch_rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from support.followers import describe
 from support.simulation.cluster import service, stack
 from support.simulation.shop_harness import Cluster, deployed
-from support.simulation.team_harness import DEPLOYER, call_as
+from support.simulation.team_harness import TEAM_MEMBER, call_as
 from support.simulation.virtual_time import run
 
 PUBLIC = "proxy_default"
@@ -39,10 +39,10 @@ def shop(replicas: int = 1, address: str = "") -> StackSpec:
 
 
 def check(cluster: Cluster, method: str, request: object) -> None:
-    TeamScope(cluster.store)(DEPLOYER, method, request)
+    TeamScope(cluster.store)(TEAM_MEMBER, method, request)
 
 
-async def deploy(cluster: Cluster, spec: StackSpec, caller: Caller = DEPLOYER) -> None:
+async def deploy(cluster: Cluster, spec: StackSpec, caller: Caller = TEAM_MEMBER) -> None:
     await call_as(cluster, caller, "ApplyStack", control.ApplyStackRequest(spec=spec))
     await asyncio.sleep(15)
 
@@ -79,7 +79,7 @@ def test_a_share_ends_only_when_the_team_has_left_the_network() -> None:
     """Afterwards the network looks like a mistyped name, which is not audited as a denial."""
 
     async def look_up(cluster: Cluster, name: str) -> None:
-        await call_as(cluster, DEPLOYER, "Get", control.GetRequest(kind=OBJECT_KIND_NETWORK, reference=name))
+        await call_as(cluster, TEAM_MEMBER, "Get", control.GetRequest(kind=OBJECT_KIND_NETWORK, reference=name))
 
     async def scenario() -> None:
         async with deployed(proxy(), shop()) as cluster:
@@ -111,7 +111,7 @@ def test_a_guest_gets_no_static_address_of_others() -> None:
                 f"10.9.0.{number}" for number in range(3, 7)
             ]
             await cluster.set_team(networks=[PUBLIC])
-            for caller in (DEPLOYER, LOCAL):
+            for caller in (TEAM_MEMBER, LOCAL):
                 with pytest.raises(PermissionDenied, match="the fixed address"):
                     await deploy(cluster, shop(address="10.9.0.6"), caller)
 

@@ -18,7 +18,7 @@ from orch_proto.specs_pb2 import ServiceSpec, Team
 from orch_rpc.callers import LOCAL
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate, PermissionDenied, PolicyRefusal
 from support.simulation.cluster import service, stack
-from support.simulation.team_harness import DEPLOYER, TeamCluster
+from support.simulation.team_harness import TEAM_MEMBER, TeamCluster
 from support.simulation.virtual_time import run
 
 
@@ -109,17 +109,17 @@ async def test_one_command_allows_a_whole_stack(cluster: TeamCluster) -> None:
     spec = stack(mounting("a", "/opt/shop/a/1", "/opt/shop/a/2"), mounting("b", "/opt/shop/b"))
     spec.services[1].task.container.namespaces.network = "host"
     del spec.services[1].task.networks[:]
-    for caller in (DEPLOYER, LOCAL):
+    for caller in (TEAM_MEMBER, LOCAL):
         with pytest.raises(PermissionDenied, match="orch team set shop --allow bind:/opt/shop --allow host-network"):
             await cluster.deploy(caller, spec)
     with pytest.raises(FailedPrecondition, match="host-network: this makes the team's members administrators"):
         await set_team(cluster, privileges=["bind:/opt/shop", "host-network"])
     await set_team(cluster, privileges=["bind:/opt/shop", "host-network"], force=True)
-    await cluster.deploy(DEPLOYER, spec)
+    await cluster.deploy(TEAM_MEMBER, spec)
     await cluster.converge()
     spec.services[1].task.container.cap_add.append("cap_net_raw")
     with pytest.raises(PermissionDenied, match="--allow cap:NET_RAW"):
-        await cluster.deploy(DEPLOYER, spec)
+        await cluster.deploy(TEAM_MEMBER, spec)
 
 
 @simulated
@@ -129,9 +129,9 @@ async def test_the_advice_for_a_port_keeps_the_other_ports(cluster: TeamCluster)
     web, mail = mounting("web"), mounting("mail")
     web.endpoint.ports.add(target_port=80, published_port=8080)
     mail.endpoint.ports.add(target_port=25, published_port=25)
-    await cluster.deploy(DEPLOYER, stack(web))
+    await cluster.deploy(TEAM_MEMBER, stack(web))
     with pytest.raises(PermissionDenied, match="orch team set shop --ports 25,8080"):
-        await cluster.deploy(DEPLOYER, stack(mail))
+        await cluster.deploy(TEAM_MEMBER, stack(mail))
 
 
 @simulated
@@ -163,11 +163,11 @@ async def test_a_permission_stays_until_nothing_can_use_it(cluster: TeamCluster)
     await set_team(cluster, privileges=["bind:/srv/shop"])
     for spec in (mounting("web", "/srv/shop"), mounting("web")):
         spec.mode.replicated.replicas, spec.canary.replicas = 2, 1
-        await cluster.deploy(DEPLOYER, stack(spec))
+        await cluster.deploy(TEAM_MEMBER, stack(spec))
         await asyncio.sleep(10)
         with pytest.raises(FailedPrecondition, match="service shop_web uses bind:/srv/shop"):
             await set_team(cluster)
-    await cluster.update(DEPLOYER, "shop_web", promote=True)
+    await cluster.update(TEAM_MEMBER, "shop_web", promote=True)
     await asyncio.sleep(30)
     assert "shop_web can no longer be rolled back" in (await set_team(cluster)).warnings[0]
     rollback = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_release": 1, "force": True})
@@ -176,7 +176,7 @@ async def test_a_permission_stays_until_nothing_can_use_it(cluster: TeamCluster)
     with pytest.raises(PermissionDenied, match="bind:/srv/shop"):
         await cluster.call(LOCAL, "ApplyStack", rollback)
     await set_team(cluster, privileges=["bind:/srv/shop"])
-    await cluster.call(DEPLOYER, "ApplyStack", rollback)
+    await cluster.call(TEAM_MEMBER, "ApplyStack", rollback)
     await cluster.converge()
 
 
@@ -196,7 +196,7 @@ async def test_adoption_and_removal_replace_no_task(cluster: TeamCluster) -> Non
     with pytest.raises(FailedPrecondition, match="shop-mon_agent uses bind:/proc"):
         await set_team(cluster, adopt=True)
     assert (await set_team(cluster, adopt=True, kept=["shop-mon"])).transferred == ["stack shop"]
-    assert (await cluster.deploy(DEPLOYER, stack(mounting("web")))).release == 1
+    assert (await cluster.deploy(TEAM_MEMBER, stack(mounting("web")))).release == 1
     assert [secret.team for secret in cluster.store.all(Secret)] == [""]
     await cluster.remove("shop-mon")
     await asyncio.sleep(30)
@@ -206,7 +206,7 @@ async def test_adoption_and_removal_replace_no_task(cluster: TeamCluster) -> Non
         stack(mounting("a", "shop_{{.Task.Slot}}")),
     ):
         with pytest.raises(PermissionDenied):
-            await cluster.deploy(DEPLOYER, spec)
+            await cluster.deploy(TEAM_MEMBER, spec)
     await cluster.deploy(LOCAL, monitor)
     with pytest.raises(FailedPrecondition, match="it has stack shop"):
         await cluster.call(LOCAL, "RemoveTeam", control.RemoveTeamRequest(name="shop"))
@@ -230,11 +230,11 @@ async def test_no_socket_of_a_team_passes_to_the_administrators(cluster: TeamClu
     named, plain = mounting("a", "/var/run/docker.sock"), mounting("b", "/var/run/docker.sock")
     named.task.container.docker_api_prefix = "shop"
     for services in ((named, plain), (named, mounting("b"))):
-        await cluster.deploy(DEPLOYER, stack(*services))
+        await cluster.deploy(TEAM_MEMBER, stack(*services))
         await asyncio.sleep(30)
     with pytest.raises(FailedPrecondition, match="shop_a has a Docker socket"):
         await remove_team(cluster)
-    await cluster.deploy(DEPLOYER, stack(mounting("b")), prune=True)
+    await cluster.deploy(TEAM_MEMBER, stack(mounting("b")), prune=True)
     await asyncio.sleep(30)
     assert "review" in (await remove_team(cluster)).warnings[0]
     with pytest.raises(FailedPrecondition, match="no previous"):
@@ -274,7 +274,7 @@ async def test_an_anonymous_volume_stays_with_its_creator(cluster: TeamCluster) 
     with pytest.raises(FailedPrecondition, match="shop-backup uses volume anon-"):
         await set_team(cluster, adopt=True)
     await set_team(cluster, adopt=True, kept=["shop-backup"])
-    created = await cluster.create(DEPLOYER, service=container("shop-db"))
+    created = await cluster.create(TEAM_MEMBER, service=container("shop-db"))
     volume = anonymous_name(created.object.service.id, "/data")
     (warning,) = (await cluster.create(LOCAL, service=container("backup", volume))).warnings
     assert f"team shop control volume {volume}" in warning
@@ -325,21 +325,21 @@ async def test_a_directory_is_taken_away_with_a_warning(cluster: TeamCluster) ->
 async def test_placement_holds_for_present_and_future_services(cluster: TeamCluster) -> None:
     """It cannot be set against a running task, and neither setting nor lifting it is a new release."""
     await set_team(cluster)
-    await cluster.deploy(DEPLOYER, stack(mounting("web")))
+    await cluster.deploy(TEAM_MEMBER, stack(mounting("web")))
     await cluster.converge()
     first = cluster.task("shop_web")
     with pytest.raises(FailedPrecondition, match="does not meet"):
         await set_team(cluster, constraints=[f"node.id != {first.node_id}"])
     await set_team(cluster, constraints=[f"node.id == {first.node_id}"])
-    assert (await cluster.deploy(DEPLOYER, stack(mounting("web")))).release == 1
+    assert (await cluster.deploy(TEAM_MEMBER, stack(mounting("web")))).release == 1
     everywhere = mounting("agent")
     getattr(everywhere.mode, "global").SetInParent()
-    await cluster.deploy(DEPLOYER, stack(mounting("web"), everywhere))
+    await cluster.deploy(TEAM_MEMBER, stack(mounting("web"), everywhere))
     await asyncio.sleep(5)
     assert [task.node_id for task in cluster.store.all(Task)] == [first.node_id] * 2
     await set_team(cluster)
     await cluster.converge()
-    assert (await cluster.deploy(DEPLOYER, stack(mounting("web"), everywhere))).release == 2
+    assert (await cluster.deploy(TEAM_MEMBER, stack(mounting("web"), everywhere))).release == 2
     assert cluster.task("shop_web").id == first.id
 
 
@@ -380,14 +380,14 @@ async def test_no_spelling_leaves_a_directory(cluster: TeamCluster) -> None:
         spec = mounting("other", source)
         spec.annotations.labels.update({"path": "../bank/y", "rest": "ping"})
         with pytest.raises((InvalidArgument, PermissionDenied)):
-            await cluster.deploy(DEPLOYER, stack(spec))
+            await cluster.deploy(TEAM_MEMBER, stack(spec))
 
 
 @simulated
 async def test_a_team_cannot_hide_an_image_behind_a_name(cluster: TeamCluster) -> None:
     """Only a pin that the image's own registry could have given is kept, as Docker's client sends it."""
     await set_team(cluster)
-    await cluster.deploy(DEPLOYER, stack(mounting("web")))
+    await cluster.deploy(TEAM_MEMBER, stack(mounting("web")))
     digest = "sha256:" + "e" * 64
     for image, pin, is_kept in (
         ("web:2", digest, False),
@@ -399,5 +399,5 @@ async def test_a_team_cannot_hide_an_image_behind_a_name(cluster: TeamCluster) -
         spec = mounting("web")
         spec.task.container.image, spec.task.container.image_digest = image, pin
         spec.task.container.mounts.add(type=types.MOUNT_TYPE_IMAGE, source=image, target="/a", image={"digest": pin})
-        await cluster.update(DEPLOYER, "shop_web", spec={"service": spec})
+        await cluster.update(TEAM_MEMBER, "shop_web", spec={"service": spec})
         assert (digest in str(cluster.store.all(Service)[0].spec)) == is_kept

@@ -19,7 +19,7 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
 from support.simulation.cluster import SimulatedCluster, stack
-from support.simulation.team_harness import DEPLOYER, TeamCluster, call_as, with_teams
+from support.simulation.team_harness import TEAM_MEMBER, TeamCluster, call_as, with_teams
 from support.simulation.volume_harness import database, simulated
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("volumes are backed up")]
@@ -58,7 +58,7 @@ async def set_target(cluster: SimulatedCluster) -> None:
 
 
 async def deploy(cluster: TeamCluster, spec: StackSpec, **fields: object) -> str:
-    response = await cluster.deploy(DEPLOYER, spec, **fields)
+    response = await cluster.deploy(TEAM_MEMBER, spec, **fields)
     await asyncio.sleep(15)
     return " ".join(response.warnings)
 
@@ -69,9 +69,9 @@ async def test_a_backup_needs_a_target_and_one_local_copy(cluster: TeamCluster) 
     with pytest.raises(FailedPrecondition, match="no backup target"):
         await deploy(cluster, shop())
     with pytest.raises(FailedPrecondition, match="no backup target"):
-        await cluster.create(DEPLOYER, service=labelled("@daily"))
+        await cluster.create(TEAM_MEMBER, service=labelled("@daily"))
     with pytest.raises(FailedPrecondition, match="no backup target"):
-        await cluster.create(DEPLOYER, volume=shop().volumes[0])
+        await cluster.create(TEAM_MEMBER, volume=shop().volumes[0])
     assert not cluster.store.all(Volume)
     await set_target(cluster)
     roaming = shop("")
@@ -84,7 +84,7 @@ async def test_a_backup_needs_a_target_and_one_local_copy(cluster: TeamCluster) 
     everywhere = database("agent", volume="shop_data")
     getattr(everywhere.mode, "global").SetInParent()
     with pytest.raises(FailedPrecondition, match="shop_agent is global"):
-        await cluster.create(DEPLOYER, service=everywhere)
+        await cluster.create(TEAM_MEMBER, service=everywhere)
 
 
 @simulated
@@ -133,14 +133,14 @@ async def test_each_slot_has_the_policy_until_its_volumes_are_gone(cluster: Team
 async def test_the_label_sets_the_policy_without_a_restart(cluster: TeamCluster) -> None:
     """An update that sends the stored spec back keeps it."""
     await set_target(cluster)
-    await cluster.create(DEPLOYER, service=labelled("@daily"))
+    await cluster.create(TEAM_MEMBER, service=labelled("@daily"))
     stored = cluster.stored("shop_db")
     for spec, cron in ((stored, "@daily"), (labelled("@hourly"), "@hourly"), (labelled("off"), "")):
-        await cluster.update(DEPLOYER, "shop_db", spec={"service": spec})
+        await cluster.update(TEAM_MEMBER, "shop_db", spec={"service": spec})
         assert (cron_of(cluster), cluster.stored("shop_db")) == (cron, stored)
     for wrong in (labelled("often"), labelled("@daily,kep=1"), labelled("@daily", "")):
         with pytest.raises(InvalidArgument):
-            await cluster.update(DEPLOYER, "shop_db", spec={"service": wrong})
+            await cluster.update(TEAM_MEMBER, "shop_db", spec={"service": wrong})
 
 
 @with_teams
@@ -153,9 +153,9 @@ async def test_a_team_cannot_end_the_backups_of_another(cluster: TeamCluster) ->
     await set_target(cluster)
     await cluster.call(ADMIN, "CallNodes", creation("@daily"))
     with pytest.raises(PermissionDenied):
-        await cluster.call(DEPLOYER, "CallNodes", creation("off"))
+        await cluster.call(TEAM_MEMBER, "CallNodes", creation("off"))
     with pytest.raises(OrchError, match="volume blog_data"):
-        await cluster.create(DEPLOYER, service=labelled("off", "blog_data"))
+        await cluster.create(TEAM_MEMBER, service=labelled("off", "blog_data"))
     assert cron_of(cluster, "blog_data") == "@daily"
 
 

@@ -34,7 +34,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhaust
 from support.simulation.cluster import SimulatedCluster, stack
 from support.simulation.node_harness import DOWN_S, node, running_cluster
 from support.simulation.reports import snapshot
-from support.simulation.team_harness import DEPLOYER, call_as
+from support.simulation.team_harness import TEAM_MEMBER, call_as
 from support.simulation.virtual_time import run
 from support.simulation.volume_harness import database, places, set_node2, tasks
 
@@ -291,7 +291,7 @@ async def test_the_status_tells_the_truth_about_a_standby(harness: Harness) -> N
     assert (await harness.problems())["data"].summary == "has no standby"
     assert harness.gauges()["orch_standby_overdue"]
     await cluster.set_team("blog")
-    assert "data" not in await harness.problems(replace(DEPLOYER, team="blog"))
+    assert "data" not in await harness.problems(replace(TEAM_MEMBER, team="blog"))
     await harness.record_standby()
     assert not await harness.problems()
     assert not harness.gauges()["orch_standby_overdue"]

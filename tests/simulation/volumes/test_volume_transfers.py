@@ -183,15 +183,15 @@ async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) 
 
 
 @simulated
-async def test_a_deployer_reaches_only_the_teams_volumes(cluster: SimulatedCluster) -> None:
+async def test_a_team_member_reaches_only_the_teams_volumes(cluster: SimulatedCluster) -> None:
     """Nor does a transfer of one stop an administrator's task that uses it."""
     await cluster.set_team("data")
-    deployer = Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, "data")
-    planning.check_access(cluster.store, deployer, VolumeTransfer.KIND_EXPORT, ["data"], "node2")
+    team_member = Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, "data")
+    planning.check_access(cluster.store, team_member, VolumeTransfer.KIND_EXPORT, ["data"], "node2")
     for verb, volume in (("import", "data"), ("move", "data"), ("import", "other"), ("export", "other")):
         with pytest.raises(PermissionDenied, match="does not belong to team data"):
             planning.check_access(
-                cluster.store, deployer, VolumeTransfer.Kind.Value(f"KIND_{verb.upper()}"), [volume], "node2"
+                cluster.store, team_member, VolumeTransfer.Kind.Value(f"KIND_{verb.upper()}"), [volume], "node2"
             )
 
 

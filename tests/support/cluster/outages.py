@@ -151,10 +151,10 @@ def _power_cut(shop: Shop) -> Iterator[None]:
 def _certificate_expires(shop: Shop) -> Iterator[None]:
     warning_s = 75
     lifetime_s = round(warning_s / defaults.USER_WARNING_SHARE)
-    shop.cluster.user("deployer", "--role", "admin", "--lifetime", f"{lifetime_s}s")
+    shop.cluster.user("dave", "--role", "admin", "--lifetime", f"{lifetime_s}s")
     time.sleep(lifetime_s - warning_s)
     yield
-    shop.cluster.user("deployer", "--role", "admin")
+    shop.cluster.user("dave", "--role", "admin")
 
 
 @contextmanager
@@ -237,7 +237,7 @@ OUTAGES = {
     "inodes": Outage(_inodes_run_out, r"node-2 .*inodes.*shop_data"),
     "memory": Outage(_memory_runs_out, r"node-2 .*memory.*reports_cache"),
     "power-cut": Outage(_power_cut, r"node-2 has been down"),
-    "certificate": Outage(_certificate_expires, r"deployer .*certificate"),
+    "certificate": Outage(_certificate_expires, r"dave .*certificate"),
     "backup-target": Outage(_backup_target_vanishes, r"backup.*target"),
     # These five were chosen without knowledge of the rules.
     "overlay": Outage(lambda shop: _dropping(shop, "input", "udp dport 4789"), r"shop_web .*network.*node-2"),

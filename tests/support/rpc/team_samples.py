@@ -12,7 +12,7 @@ from orch_proto.objects_pb2 import Cluster, Stack
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, Team
 from orch_rpc.callers import Caller, CallerKind, UserRole
 
-DEPLOYER = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
+TEAM_MEMBER = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
 
 
 def service(name: str = "shop_web", change: Callable[[ServiceSpec], object] = lambda _spec: None) -> ServiceSpec:

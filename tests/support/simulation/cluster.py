@@ -174,7 +174,10 @@ class SimulatedCluster:
         await self.manager.control.objects.scale(ScaleServicesRequest(scales=scales))
 
     async def set_team(self, name: str = "shop", **permissions: Any) -> list[str]:
-        """Creates a team or replaces its settings, and returns the warnings. The team adopts the objects with its names."""
+        """Creates a team or replaces its settings, and returns the warnings.
+
+        The team adopts the objects with its names.
+        """
         team, previous = Team(name=name, **permissions), all_teams(self.store).get(name)
         request = SetTeamRequest(team=team, previous=previous, adopt=previous is None, force=True)
         return list((await self.store.update(partial(set_team, request), reason="set team")).warnings)

@@ -19,7 +19,7 @@ from orch_rpc.callers import Caller, CallerKind, UserRole
 from support.simulation.cluster import SimulatedCluster
 from support.simulation.virtual_time import run
 
-DEPLOYER = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team="shop")
+TEAM_MEMBER = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team="shop")
 SERVICE = types.OBJECT_KIND_SERVICE
 
 

@@ -131,7 +131,7 @@ def test_a_label_is_checked_like_its_key() -> None:
 
 @each_setting
 def test_an_export_does_not_wake_a_label_that_had_no_effect(setting: Setting) -> None:
-    """A deployer can store any label through the API, and an administrator may deploy the export as another stack."""
+    """A team member can store any label through the API, and an admin may deploy the export as another stack."""
     text = example(setting)[1]
     plain = stack(setting, {}, {}).spec
     for planted in (text, "=,="):

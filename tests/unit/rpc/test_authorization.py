@@ -72,12 +72,15 @@ def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path
     ],
 )
 def test_the_table_denies_sensitive_methods(path: str, who: Callers) -> None:
-    """Workers cannot read objects, readers cannot write, deployers cannot grant access, and only managers use Raft."""
+    """Each kind of caller is kept to its methods.
+
+    Workers cannot read objects, readers cannot write, team members cannot grant access, and only managers use Raft.
+    """
     assert not who & METHODS[path].callers
 
 
 def test_access_can_depend_on_the_request(tmp_path: Path) -> None:
-    """A deployer may update services but not nodes. A reader may query nodes but not change them."""
+    """A team member may update services but not nodes. A reader may query nodes but not change them."""
 
     async def scenario(harness: AuthorizationHarness) -> None:
         def update(kind: ObjectKind.ValueType) -> control.UpdateRequest:
@@ -216,8 +219,8 @@ def test_invalid_forwarding_metadata_is_denied(tmp_path: Path, metadata: Any) ->
 # ---- limits and the audit log ----------------------------------------------------------------------
 
 
-def test_every_call_of_a_deployer_is_checked(tmp_path: Path) -> None:
-    """Reads and writes of a deployer are checked against the team."""
+def test_every_call_of_a_team_member_is_checked(tmp_path: Path) -> None:
+    """Reads and writes of a team member are checked against the team."""
 
     async def scenario(harness: AuthorizationHarness) -> None:
         path = "/orch.v1.Control/RemoveStack"
@@ -232,7 +235,7 @@ def test_every_call_of_a_deployer_is_checked(tmp_path: Path) -> None:
     with_harness(tmp_path, scenario)
 
 
-def test_a_deployer_without_a_team_is_denied(tmp_path: Path) -> None:
+def test_the_role_deploy_without_a_team_is_denied(tmp_path: Path) -> None:
     """Such a certificate may be older than teams. No scope check would apply to them."""
 
     async def scenario(harness: AuthorizationHarness) -> None:

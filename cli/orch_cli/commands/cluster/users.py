@@ -41,7 +41,7 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--role", choices=("admin", "deploy", "read"), default="deploy", help="role of the user (default: deploy)"
     )
-    parser.add_argument("--team", default="", metavar="TEAM", help="team of a deployer, who needs one")
+    parser.add_argument("--team", default="", metavar="TEAM", help="the user's team; required for the role deploy")
     parser.add_argument("--lifetime", default="30d", metavar="DURATION", help="validity period (default: 30d)")
     parser.add_argument(
         "--endpoint",

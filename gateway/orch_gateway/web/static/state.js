@@ -135,7 +135,7 @@ export function serviceLevel(service) {
   return isChanging || isUpdating(service) || service.removing || service.waitsFor ? "change" : "fine";
 }
 
-/** Whether the user has a role, or a higher one. Deployers see only what they may change. */
+/** Whether the user has a role, or a higher one. Team members see only what they may change. */
 export function hasRole(role) {
   const roles = ["read", "deploy", "admin"];
   return roles.indexOf(user.value?.role) >= roles.indexOf(role);

@@ -16,7 +16,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import Team
 from orch_rpc.authorization import calling_as
 from orch_rpc.errors import PermissionDenied
-from support.rpc.team_samples import DEPLOYER
+from support.rpc.team_samples import TEAM_MEMBER
 
 TEAMS = {"shop": Team(name="shop", reserved_names=["shop_kept"]), "blog": Team(name="blog")}
 #: They all have the same name and stack label.
@@ -33,21 +33,21 @@ TASKS = [
 
 
 @pytest.fixture
-def deployer() -> contextvars.Context:
+def team_member() -> contextvars.Context:
     """Returns a context in which a member of team shop is the caller."""
     context = contextvars.copy_context()
-    context.run(calling_as, DEPLOYER)
+    context.run(calling_as, TEAM_MEMBER)
     return context
 
 
-def test_the_stored_owner_decides(deployer: contextvars.Context) -> None:
+def test_the_stored_owner_decides(team_member: contextvars.Context) -> None:
     """A name or a label opens neither a task nor its events."""
-    assert [deployer.run(is_visible, task) for task in TASKS] == [True, False, False]
+    assert [team_member.run(is_visible, task) for task in TASKS] == [True, False, False]
     events = [control.ObjectEvent(kind=types.OBJECT_KIND_TASK, name="shop_web", team=task.team) for task in TASKS]
-    assert [deployer.run(is_event_visible, event, TEAMS) for event in events] == [True, False, False]
+    assert [team_member.run(is_event_visible, event, TEAMS) for event in events] == [True, False, False]
 
 
-def test_results_omit_other_owners(deployer: contextvars.Context) -> None:
+def test_results_omit_other_owners(team_member: contextvars.Context) -> None:
     """Volumes go by their names, except reserved ones and those of other stacks. Anonymous ones go by their label."""
     volumes, stats, usage, anonymous = (
         NodeCallResult(),
@@ -63,16 +63,16 @@ def test_results_omit_other_owners(deployer: contextvars.Context) -> None:
         stats.task_stats.stats.add(task_id=task.id)
         usage.usage.series.add(service_id=task.service_id)
     for result in (volumes, stats, usage):
-        deployer.run(hide_other_stacks, result, TASKS, TEAMS)
+        team_member.run(hide_other_stacks, result, TASKS, TEAMS)
     assert [volume.name for volume in volumes.volume_list.volumes] == ["shop_data", anonymous]
     assert [sample.task_id for sample in stats.task_stats.stats] == ["t-shop"]
     assert [series.service_id for series in usage.usage.series] == ["s-shop"]
 
 
 def test_only_a_manager_lets_a_team_assign_names() -> None:
-    """A deployer can read and enter on a worker, but changes no image or volume there."""
-    check_local_scope(DEPLOYER, "Control/Exec", control.ExecRequest(start={"target": "shop_web"}))
-    check_local_scope(DEPLOYER, "Control/CallNodes", control.CallNodesRequest(call={"volume_list": {}}))
+    """A team member can read and enter on a worker, but changes no image or volume there."""
+    check_local_scope(TEAM_MEMBER, "Control/Exec", control.ExecRequest(start={"target": "shop_web"}))
+    check_local_scope(TEAM_MEMBER, "Control/CallNodes", control.CallNodesRequest(call={"volume_list": {}}))
     for method, request in (
         ("Exec", control.ExecRequest(start={"task_call": {"image_commit": {}}})),
         ("CallNodes", control.CallNodesRequest(call={"image_tag": {}})),
@@ -80,5 +80,5 @@ def test_only_a_manager_lets_a_team_assign_names() -> None:
         ("SendToNode", control.SendToNodeRequest(start={"call": {"image_load": {}}})),
     ):
         with pytest.raises(PermissionDenied, match="use a manager") as denial:
-            check_local_scope(DEPLOYER, f"Control/{method}", request)
+            check_local_scope(TEAM_MEMBER, f"Control/{method}", request)
         assert method not in str(denial.value)

@@ -11,7 +11,7 @@ from orch_gateway.web.feed import Feeds
 
 
 def test_users_with_different_rights_never_share_a_feed(tmp_path: Path) -> None:
-    """A deployer without a team must not get what the manager has sent to a reader."""
+    """A user with the role deploy but no team must not get what the manager has sent to a reader."""
     users = [Principal("anna", role) for role in UserRole]
     users += [Principal("anna", UserRole.DEPLOY, team) for team in ("shop", "shop-")]
 

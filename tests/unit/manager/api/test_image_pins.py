@@ -142,7 +142,7 @@ def test_other_workers_are_asked_only_if_nobody_else_knows_the_image() -> None:
 
 
 def test_a_digest_is_its_own_pin() -> None:
-    """A deployer can load an index that lists the image, and that stands for another image on other nodes."""
+    """A team member can load an index that lists the image, and that stands for another image on other nodes."""
     assert found(image("sha256:a", INDEX, MANIFEST), name=MANIFEST).pins == {MANIFEST: Pin(MANIFEST)}
 
 
@@ -163,7 +163,7 @@ def test_an_image_that_is_never_pulled_is_pinned_by_what_all_nodes_have() -> Non
 
 @pytest.mark.parametrize("name", [IMAGE_ID, IMAGE_ID[:19], IMAGE_ID[7:], IMAGE_ID[7:19]])
 def test_an_id_is_its_own_pin(name: str) -> None:
-    """An ID also reads as a name, which a deployer can give to its own image or index, and a worker can claim."""
+    """An ID also reads as a name, which a team member can give to its own image or index, and a worker can claim."""
     index = f"{name.partition(':')[0]}@sha256:{'e' * 64}"
     assert found(image(IMAGE_ID, index), image("sha256:e", created=2), name=name).pins == {name: Pin(IMAGE_ID)}
     with pytest.raises(FailedPrecondition, match="cannot find image"):

@@ -105,7 +105,7 @@ def test_a_full_id_wins_over_a_name(state: State) -> None:
     assert [task.id for task in state.all(Task) if matches(task)] == [TASK_ID]
 
 
-def test_a_deployer_finds_only_what_they_may_see(state: State) -> None:
+def test_a_team_member_finds_only_what_they_may_see(state: State) -> None:
     """Other stacks cause no ambiguity, and look like missing objects to all but the audit log."""
     put(state, "shop", "db")
 

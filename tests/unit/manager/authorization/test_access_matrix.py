@@ -23,7 +23,7 @@ from support.rpc.authorization_harness import AuthorizationHarness, with_harness
 
 CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
-FOR_DEPLOYERS = {
+FOR_TEAM_MEMBERS = {
     "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_resolve", "registry_check",
     "volume_create", "volume_prune", "volume_remove",
 }  # fmt: skip
@@ -33,7 +33,7 @@ FOR_ADMINS = {
 }  # fmt: skip
 EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
-    **dict.fromkeys(FOR_DEPLOYERS, Callers.DEPLOYERS),
+    **dict.fromkeys(FOR_TEAM_MEMBERS, Callers.TEAM_MEMBERS),
     **dict.fromkeys(FOR_ADMINS, Callers.ADMINS),
     **dict.fromkeys(
         ("logs", "volume_read", "volume_write", "volume_mark_stale", "task_examine", "backup", "snapshot"),
@@ -53,7 +53,7 @@ def node_calls() -> Iterator[tuple[str, Any, Callers]]:
         getattr(to_task.start.task_call, field.name).SetInParent()
         getattr(to_node.start.call, field.name).SetInParent()
         names_task = hasattr(getattr(to_node.start.call, field.name), "task_id")
-        yield "Exec", to_task, Callers.DEPLOYERS if names_task else Callers.NOBODY
+        yield "Exec", to_task, Callers.TEAM_MEMBERS if names_task else Callers.NOBODY
         yield "SendToNode", to_node, Callers.NOBODY if names_task else EXPECTED[field.name]
     yield "CallNodes", control.CallNodesRequest(), Callers.NOBODY
     yield "SendToNode", control.SendToNodeRequest(start=control.SendToNodeStart()), Callers.NOBODY
@@ -65,8 +65,8 @@ def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
 
     async def scenario(harness: AuthorizationHarness) -> None:
         routes: list[tuple[Callers, Callers, Any]] = [(who, who, ()) for who in (*harness.identities, Callers.LOCAL)]
-        deployer = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
-        routes.append((Callers.DEPLOY, Callers.MANAGER, deployer.to_metadata()))
+        team_member = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
+        routes.append((Callers.DEPLOY, Callers.MANAGER, team_member.to_metadata()))
         routes.append((Callers.DEPLOY, Callers.LOCAL, act_as("dave", UserRole.DEPLOY, "shop")))
         routes.append((Callers.READ, Callers.LOCAL, act_as("rita", UserRole.READ)))
         for who, peer, metadata in routes:
@@ -79,8 +79,8 @@ def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
     with_harness(tmp_path, scenario)
 
 
-def test_every_method_for_deployers_has_a_scope_check() -> None:
-    """The published table and the scope checks agree on what a deployer can call."""
+def test_every_method_for_team_members_has_a_scope_check() -> None:
+    """The published table and the scope checks agree on what a team member can call."""
     for method in METHODS.values():
         has_scope = method.scope is not Scope.DENIED or method.teams_on_worker
         assert has_scope == (Callers.DEPLOY in method.callers), method.name

@@ -1,4 +1,4 @@
-"""A deployer creates, changes and reads only the team's objects."""
+"""A team member creates, changes and reads only the team's objects."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_proto.objects_pb2 import Network, Secret, Service, Stack, Task
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import calling_as
 from orch_rpc.errors import Denial, NotFound, PermissionDenied
-from support.rpc.team_samples import DEPLOYER, apply_request, service, state_with
+from support.rpc.team_samples import TEAM_MEMBER, apply_request, service, state_with
 
 IN_BLOG = {"name": "shop_new", "labels": {NAMESPACE_LABEL: "blog"}}
 
@@ -28,15 +28,17 @@ def scope() -> TeamScope:
     return TeamScope(state_with(*((kind, team + names[kind], team) for team in ("shop", "blog") for kind in names)))
 
 
-def test_a_deployer_can_manage_the_teams_stacks(scope: TeamScope) -> None:
+def test_a_team_member_can_manage_the_teams_stacks(scope: TeamScope) -> None:
     """That includes new stacks with its names, and secrets."""
-    scope(DEPLOYER, "Control/ApplyStack", apply_request(external_secrets=["shop_key"], external_networks=["shop_net"]))
-    scope(DEPLOYER, "Control/ApplyStack", apply_request("shop-2", service("shop-2_web")))
-    scope(DEPLOYER, "Control/RemoveStack", control.RemoveStackRequest(name="shop"))
+    scope(
+        TEAM_MEMBER, "Control/ApplyStack", apply_request(external_secrets=["shop_key"], external_networks=["shop_net"])
+    )
+    scope(TEAM_MEMBER, "Control/ApplyStack", apply_request("shop-2", service("shop-2_web")))
+    scope(TEAM_MEMBER, "Control/RemoveStack", control.RemoveStackRequest(name="shop"))
     scale = control.ScaleServicesRequest(scales=[control.ServiceScale(service="shop_web", replicas=2)])
-    scope(DEPLOYER, "Control/ScaleServices", scale)
+    scope(TEAM_MEMBER, "Control/ScaleServices", scale)
     remove = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="id-shop_key")
-    scope(DEPLOYER, "Control/Remove", remove)
+    scope(TEAM_MEMBER, "Control/Remove", remove)
 
 
 @pytest.mark.parametrize(
@@ -72,14 +74,14 @@ def test_a_deployer_can_manage_the_teams_stacks(scope: TeamScope) -> None:
 def test_other_stacks_are_denied(scope: TeamScope, method: str, request_: object) -> None:
     """Other stacks, their objects and methods without a scope check are denied."""
     with pytest.raises(PermissionDenied):
-        scope(DEPLOYER, f"Control/{method}", request_)
+        scope(TEAM_MEMBER, f"Control/{method}", request_)
 
 
 def test_exec_into_another_stack_is_denied(scope: TeamScope) -> None:
     """Exec into another stack is denied."""
-    scope(DEPLOYER, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))
+    scope(TEAM_MEMBER, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))
     with pytest.raises(PermissionDenied, match="does not belong to team shop"):
-        scope(DEPLOYER, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="blog_web")))
+        scope(TEAM_MEMBER, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="blog_web")))
 
 
 @pytest.mark.parametrize("name", ["shop_key", "ingress"])
@@ -94,7 +96,7 @@ def test_a_matching_name_does_not_open_a_foreign_secret(name: str) -> None:
         ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference=name)),
     ):
         with pytest.raises(PermissionDenied, match=name):
-            TeamScope(state)(DEPLOYER, f"Control/{method}", request)
+            TeamScope(state)(TEAM_MEMBER, f"Control/{method}", request)
 
 
 def test_a_reference_is_checked_again_when_it_is_written() -> None:
@@ -102,7 +104,7 @@ def test_a_reference_is_checked_again_when_it_is_written() -> None:
     state = PendingState(state_with((Secret, "id", "shop"), (Secret, "bank_key", "")))
     request = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="id")
     context = contextvars.copy_context()
-    context.run(calling_as, DEPLOYER, "Control/Remove")
+    context.run(calling_as, TEAM_MEMBER, "Control/Remove")
     write = context.run(lambda: rechecked(request, lambda _transaction: "written"))
     assert write(Transaction(state, 0)) == "written"
     state.set(Secret, "id-id", None)
@@ -113,7 +115,7 @@ def test_a_reference_is_checked_again_when_it_is_written() -> None:
 
 
 def test_node_responses_omit_other_stacks() -> None:
-    """A deployer gets the team's volumes and statistics only."""
+    """A team member gets the team's volumes and statistics only."""
     state, volumes, stats = state_with(reserved_names=["shop_kept"]), NodeCallResult(), NodeCallResult()
     for name, team in (("blog_a", "blog"), ("shop_a", "shop"), ("shop_kept", "")):
         state.put(Task(id=name, service_name=name, team=team))
@@ -125,7 +127,7 @@ def test_node_responses_omit_other_stacks() -> None:
         usage.usage.series.add(service_id=name, task_id="finished-and-gone")
     usage.usage.series.add(service_id="removed", service_name="shop_web")
     context = contextvars.copy_context()
-    context.run(calling_as, DEPLOYER)
+    context.run(calling_as, TEAM_MEMBER)
     for result in (volumes, stats, usage):
         context.run(hide_other_stacks, state, result)
     assert [series.service_id for series in usage.usage.series] == ["shop_web"]
@@ -140,4 +142,4 @@ def test_an_admin_is_asked_to_remove_no_more_than_the_team_meant(
     """Without `--node`, the command would remove the volume instead of one copy."""
     call = {"volume_remove": {"name": "shop_data", "names_copy": names_copy}}
     with pytest.raises(PermissionDenied, match=f"have an admin run: orch volume rm {words}"):
-        scope(DEPLOYER, "Control/CallNodes", control.CallNodesRequest(node="n1", call=call))
+        scope(TEAM_MEMBER, "Control/CallNodes", control.CallNodesRequest(node="n1", call=call))

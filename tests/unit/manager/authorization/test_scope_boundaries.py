@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Network, Node, Secret, Service, Volume
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, Team
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PORT_PROTOCOL_UDP, PUBLISH_MODE_HOST
 from orch_rpc.errors import PermissionDenied
-from support.rpc.team_samples import DEPLOYER, admit, apply_request, service, state_with
+from support.rpc.team_samples import TEAM_MEMBER, admit, apply_request, service, state_with
 
 
 def mounting(source: str) -> ServiceSpec:
@@ -32,7 +32,7 @@ def mounting(source: str) -> ServiceSpec:
 def test_a_teams_name_matches_whole_words(stack: str, *, is_covered: bool) -> None:
     """Stacks, volumes and images all follow the same rule."""
     with nullcontext() if is_covered else pytest.raises(PermissionDenied):
-        TeamScope(state_with())(DEPLOYER, "Control/ApplyStack", apply_request(stack))
+        TeamScope(state_with())(TEAM_MEMBER, "Control/ApplyStack", apply_request(stack))
     with nullcontext() if is_covered else pytest.raises(PermissionDenied):
         admit(state_with(), mounting(f"{stack}_data"))
     assert (ImageScope("shop").refusal(f"{stack}_web") is None) == is_covered
@@ -97,7 +97,7 @@ def test_a_network_named_ingress_is_not_public() -> None:
     with pytest.raises(PermissionDenied, match="ingress"):
         admit(state, spec)
     with pytest.raises(PermissionDenied, match="ingress"):
-        TeamScope(state)(DEPLOYER, "Control/ApplyStack", apply_request(external_networks=["ingress"]))
+        TeamScope(state)(TEAM_MEMBER, "Control/ApplyStack", apply_request(external_networks=["ingress"]))
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_a_team_publishes_no_udp_port_from_which_tasks_send() -> None:
 
 
 def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:
-    """A deployer can store one with a service, and a node must not pull other stacks' images with it."""
+    """A team member can store one with a service, and a node must not pull other stacks' images with it."""
     secrets = [Secret(), Secret()]
     for index, name in enumerate(("login.docker.io", "shop_login.docker.io")):
         secret = secrets[index]

@@ -1,4 +1,4 @@
-"""Every field that a deployer can send is classified as allowed, allowed within a range, or forbidden."""
+"""Every field that a team member can send is classified as allowed, allowed within a range, or forbidden."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from orch_rpc.caller_categories import Callers
 from orch_rpc.errors import PermissionDenied
 from orch_rpc.method_access import METHODS
 from support.request_fields import request_types, value_field
-from support.rpc.team_samples import DEPLOYER, admit, state_with
+from support.rpc.team_samples import TEAM_MEMBER, admit, state_with
 
 ORDINARY_FILE = """
 services:
@@ -86,7 +86,7 @@ def test_a_field_that_is_not_listed_is_forbidden() -> None:
 
 
 def test_calls_to_nodes_are_classified_as_in_the_access_table() -> None:
-    """The fields of a call are classified exactly if a deployer may make it."""
+    """The fields of a call are classified exactly if a team member may make it."""
     for message, methods in (("NodeCall", ["CallNodes"]), ("RelayCall", ["Exec", "SendToNode"])):
         for method in methods:
             for kind, callers in METHODS[f"/orch.v1.Control/{method}"].variants.callers.items():  # type: ignore[union-attr]
@@ -165,7 +165,7 @@ def test_ordinary_requests_are_allowed(tmp_path: Path) -> None:
     stack = load_stack([SourceFile("shop.yml", ORDINARY_FILE)], LoadOptions(str(tmp_path), {}, "shop")).spec
     for item in (*stack.services, *stack.networks, *stack.volumes):
         admit(state_with(), item)
-    TeamScope(state_with())(DEPLOYER, "Control/ApplyStack", control.ApplyStackRequest(spec=stack))
+    TeamScope(state_with())(TEAM_MEMBER, "Control/ApplyStack", control.ApplyStackRequest(spec=stack))
     host = {"PidsLimit": 0, "MemorySwap": 0, "CpuShares": 0, "OomKillDisable": False, "MemorySwappiness": -1}
     standalone, _ = read_standalone_spec(Document({"Image": "web:1", "HostConfig": host}), "shop_a", "")
     task = {"ContainerSpec": {"Image": "web:1", "Privileges": {}}, "Resources": {"Limits": {"Pids": 0}}}

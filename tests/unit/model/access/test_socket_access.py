@@ -1,4 +1,4 @@
-"""No deployer gains rights through the Docker API socket of a task."""
+"""No team member gains rights through the Docker API socket of a task."""
 
 from __future__ import annotations
 

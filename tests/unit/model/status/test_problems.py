@@ -313,7 +313,7 @@ def _restarted_without_room(replicas: int) -> Snapshot:
 
 @pytest.mark.parametrize("make", [_waiting_chain, _restarted_without_room])
 def test_the_cost_grows_linearly(make: Callable[[int], Snapshot]) -> None:
-    """Any deployer can create these states, and the gateway looks at them on its event loop."""
+    """Any team member can create these states, and the gateway looks at them on its event loop."""
     assert _calls(make(200)) < 2.2 * _calls(make(100))
 
 
