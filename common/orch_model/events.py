@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.request_limits.kinds import as_size
 from orch_model.services.modes import is_standalone
@@ -22,6 +23,20 @@ RELEASE_ATTRIBUTE: Final = "version"
 FAILED_OVER: Final = "failed over"
 #: The action of a volume whose copy has become orphaned. Stored events have this older wording.
 COPY_ORPHANED: Final = "left behind"
+
+#: Docker's filters that select the events of one object, by the start of its name or ID.
+_OBJECT_FILTERS: Final = {
+    "container": "task",
+    "network": "network",
+    "volume": "volume",
+    "secret": "secret",
+    "config": "config",
+}
+#: The filters for events, each with its valid values. A filter without values accepts any.
+EVENT_FILTERS: Final[Mapping[str, Sequence[str]]] = {
+    **dict.fromkeys(("event", "id", "label", "name", "node", "service", "stack", *_OBJECT_FILTERS), ()),
+    "type": ("cluster", "node", "stack", "service", "task", *_OBJECT_FILTERS),
+}
 
 #: Signal N gives the exit code 128 + N, and Linux has 64 signals.
 SIGNAL_EXIT_CODES: Final = range(129, 193)
@@ -67,6 +82,21 @@ _PHRASES: Final = {
 }
 #: The messages of tasks that add nothing to their actions.
 _PLATITUDES: Final = ("ready to start", "started", "finished")
+
+
+def passes_filters(event: ClusterEvent, wanted: Mapping[str, Collection[str]]) -> bool:
+    """Applies the filters ``type`` and ``event``, and those for one kind of object. Docker calls a task a container."""
+    kind = enum_word(types.ObjectKind, event.kind)
+    if "type" in wanted and kind not in {_OBJECT_FILTERS.get(word, word) for word in wanted["type"]}:
+        return False
+    if "event" in wanted and event.action not in wanted["event"]:
+        return False
+    for key in wanted.keys() & _OBJECT_FILTERS.keys():
+        starts = tuple(wanted[key])
+        is_named = event.object_name.startswith(starts) or event.object_id.startswith(starts)
+        if kind != _OBJECT_FILTERS[key] or not is_named:
+            return False
+    return True
 
 
 def describe_event(event: ClusterEvent) -> str:

@@ -9,31 +9,35 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters, parse_time_range
+from orch_cli.options.filters import add_filter_option, read_filters, take_for_manager
+from orch_cli.options.values import parse_time_range
 from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
+from orch_docker.filters import filter_keys
 from orch_model.enums import enum_word
-from orch_model.events import describe_event
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_DETAIL, AuditRecord, ClusterEvent, EventLevel, Filter
+from orch_model.events import EVENT_FILTERS, describe_event
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_DETAIL, AuditRecord, ClusterEvent, EventLevel
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
 from orch_support.clock import now_unix_ms
 
-_AUDIT_FILTERS: Final = ("caller", "address", "action", "method", "object", "decision", "outcome")
+_AUDIT_FILTERS: Final = filter_keys("caller", "address", "action", "method", "object", "decision", "outcome")
 _OUTCOMES: Final = {"OK": "done", "STARTED": "started", "CANCELLED": "cancelled"}
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--audit", action="store_true", help="show the audit log of all managers (admins only)")
+    parser.add_argument(
+        "--audit",
+        action="store_true",
+        help=f"show the audit log of all managers (admins only); its filter keys are {', '.join(_AUDIT_FILTERS)}",
+    )
     parser.add_argument("-a", "--all", action="store_true", help="include details, such as each step of each task")
     parser.add_argument("--no-follow", action="store_true", help="exit after the stored events")
     parser.add_argument("--since", default="", metavar="TIME", help="start at this time (2026-01-31T12:00:00Z or 12h)")
     parser.add_argument("--until", default="", metavar="TIME", help="end at this time")
     parser.add_argument("-n", "--last", type=int, default=0, metavar="N", help="start with the last N events")
-    parser.add_argument(
-        "-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show only matching events"
-    )
+    add_filter_option(parser, EVENT_FILTERS)
     parser.add_argument("--format", default="text", help="text, json or a Go template, such as {{.Action}}")
 
 
@@ -44,7 +48,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     if arguments.audit:
         return await _show_audit_log(arguments, since, until)
     template = chosen_template(arguments.format)
-    filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
+    filters = take_for_manager(read_filters(arguments), *EVENT_FILTERS)
     story = _Story(0 if arguments.all else now_unix_ms())
     async with connect(arguments) as cluster:
         async for event in cluster.cluster.events(
@@ -114,7 +118,7 @@ def _sentence(event: ClusterEvent) -> str:
 
 async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, until_unix_ms: int) -> int:
     """Prints the stored records, then new ones. With ``--no-follow``, fails if a manager's records are missing."""
-    filters = parse_filters(arguments.filter, _AUDIT_FILTERS)
+    filters = read_filters(arguments, _AUDIT_FILTERS)
     template = chosen_template(arguments.format)
     render = template.render if template else json.dumps
     is_complete = True
@@ -125,13 +129,13 @@ async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, unt
         ):
             is_complete = not page.missing_managers
             for record in page.records:
-                if all(_matches(record, each) for each in filters):
+                if all(_contains(getattr(record, key), filters.values(key)) for key in _AUDIT_FILTERS):
                     print(_as_text(record) if arguments.format == "text" else render(_fields(record)), flush=True)
     return EXIT_OK if is_complete else EXIT_ERROR
 
 
-def _matches(record: AuditRecord, wanted: Filter) -> bool:
-    return any(value in getattr(record, wanted.key) for value in wanted.values)
+def _contains(text: str, wanted: list[str]) -> bool:
+    return not wanted or any(part in text for part in wanted)
 
 
 def _fields(record: AuditRecord) -> dict[str, object]:

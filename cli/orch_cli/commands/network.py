@@ -11,12 +11,15 @@ from typing import Final
 from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters, parse_pairs, parse_time
+from orch_cli.options.filters import add_prune_filter_option, read_filters, read_prune_filter, take_for_manager
+from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, flag_text, labels_text, print_listing, short_id
 from orch_cli.output.units import format_time
+from orch_docker.filters import filter_keys
+from orch_docker.list_filters import NETWORK_FILTERS, PRUNE_FILTERS, network_matches
+from orch_docker.networks import network_document
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, asks_for_encryption
 from orch_proto import defaults
-from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
@@ -42,16 +45,16 @@ NETWORKS: Final = Listing[Network](
     ),
 )
 
-NETWORK_FILTERS: Final = ("id", "name", "label", "driver", "stack")
-
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, (*NETWORK_FILTERS, "scope"))
-    # The scope follows from the driver, so the client applies this filter. Docker calls the cluster scope "swarm".
-    scopes = {value.replace("swarm", "cluster") for each in filters if each.key == "scope" for value in each.values}
-    filters = [each for each in filters if each.key != "scope"]
+    filters = read_filters(arguments)
+    # The SCOPE column differs from the Docker API's scope, and Docker's word for "cluster" is "swarm".
+    scopes = {scope.replace("swarm", "cluster") for scope in filters.pop("scope")}
     async with connect(arguments) as cluster:
-        networks = await cluster.networks.list(*filters)
+        networks = await cluster.networks.list(*take_for_manager(filters, "stack"))
+        unused = await cluster.networks.unused() if filters.flag("dangling") is not None else []
+    unused_ids = {network.id for network in unused}
+    networks = [each for each in networks if network_matches(filters, network_document(each), unused_ids)]
     rows = NETWORKS.rows(networks, no_trunc=arguments.no_trunc)
     rows = [row for row in rows if not scopes or row["Scope"] in scopes]
     print_listing(NETWORKS, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
@@ -177,17 +180,11 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
-    parser.add_argument(
-        "--filter", action="append", default=[], metavar="KEY=VALUE", help="label=NAME[=VALUE], label!=... or until=24h"
-    )
+    add_prune_filter_option(parser, PRUNE_FILTERS)
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    filters = {each.key: list(each.values) for each in parse_filters(arguments.filter, ("label", "label!", "until"))}
-    limits_ms = map(parse_time, filters.get("until", ()))
-    conditions = PruneFilter(
-        labels=filters.get("label"), excluded_labels=filters.get("label!"), until_unix_ms=min(limits_ms, default=None)
-    )
+    conditions = read_prune_filter(arguments)
     async with connect(arguments) as cluster:
         removed = await cluster.networks.prune(only=conditions, on_removed=print)
     if not removed:
@@ -195,7 +192,9 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-LS: Final = CommandHandler(partial(add_list_options, no_trunc=True, filters=True), _run_ls)
+LS: Final = CommandHandler(
+    partial(add_list_options, no_trunc=True, filters=NETWORK_FILTERS | filter_keys("stack")), _run_ls
+)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -11,14 +11,16 @@ import orch
 from orch_cli.connection import apply_to_references, connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.filters import read_filters
 from orch_cli.options.nodes import AVAILABILITIES, parse_availability
-from orch_cli.options.values import parse_filters, parse_pairs
+from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, flag_text, print_listing
 from orch_cli.output.objects import add_json_option, print_json
-from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_filters, select_tasks
 from orch_cli.output.transfers import print_volumes, transfer_display
 from orch_cli.output.units import format_memory
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_docker.list_filters import NODE_FILTERS, node_matches
 from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
 from orch_model.nodes import node_availability, node_problems, node_status
@@ -66,13 +68,11 @@ NODES: Final = Listing[_ListedNode](
     ),
 )
 
-NODE_FILTERS: Final = ("id", "name", "label", "membership", "role")
-
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, NODE_FILTERS)
+    filters = read_filters(arguments)
     async with connect(arguments) as cluster:
-        nodes = await cluster.nodes.list(*filters)
+        nodes = [node for node in await cluster.nodes.list() if node_matches(filters, node)]
         info = await cluster.cluster.info()
     rows = NODES.rows(_ListedNode(node, is_self=node.id == info.node_id) for node in nodes)
     listing = NODES.also_showing("Problems") if any(row["Problems"] for row in rows) else NODES
@@ -86,7 +86,7 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, TASK_FILTERS)
+    for_manager, filters = read_task_filters(arguments)
     nodes: dict[str, Node] = {}
     async with connect(arguments) as cluster:
 
@@ -95,8 +95,8 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             nodes[node.id] = node
 
         status = await for_each(arguments.references or ["self"], handle)
-        where = {} if any(each.key == "node" for each in filters) else {"node": list(nodes)}
-        tasks = await cluster.tasks.list(*filters, brief=True, **where)
+        where = {} if any(each.key == "node" for each in for_manager) else {"node": list(nodes)}
+        tasks = select_tasks(filters, await cluster.tasks.list(*for_manager, brief=True, **where))
     print_tasks([task for task in tasks if task.node_id in nodes], nodes, arguments)
     return status
 
@@ -261,7 +261,7 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, filters=NODE_FILTERS), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 UPDATE: Final = CommandHandler(_configure_update, _run_update)
 DRAIN: Final = CommandHandler(_configure_drain, _run_drain)

@@ -10,10 +10,11 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters
+from orch_cli.options.filters import read_filters, take_for_manager
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
 from orch_cli.output.services import replicas_text
 from orch_cli.output.units import format_time
+from orch_docker.filters import filter_keys
 from orch_model.status.problem import duration
 from orch_model.status.request_problems import describe_failure
 from orch_proto.control_pb2 import TaskCounts
@@ -63,11 +64,12 @@ _DAY_MS: Final = 86_400_000
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, ("host", "service", "stack", "label"))
-    hosts = {host.lower() for each in filters if each.key == "host" for host in each.values}
+    filters = read_filters(arguments)
+    hosts = {host.lower() for host in filters.values("host")}
+    of_services = take_for_manager(filters, "service", "stack")
     async with connect(arguments) as cluster:
-        of_services = [each for each in filters if each.key != "host"]
         routes = await cluster.routes.list(*of_services)
+        routes = [each for each in routes if filters.has_labels(each.service.spec.annotations.labels)]
         counts = await cluster.services.task_counts(*of_services)
     listed = (_CountedRoute(each, counts[each.service.id]) for each in routes if not hosts or each.route.host in hosts)
     rows = _ROUTES.rows(listed, no_trunc=arguments.no_trunc or arguments.format != "table")
@@ -95,5 +97,7 @@ def _configure_ca(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "Example: orch route ca > root.crt && curl --cacert root.crt https://shop.localhost"
 
 
-LS: Final = CommandHandler(partial(add_list_options, no_trunc=True, filters=True), _run_ls)
+LS: Final = CommandHandler(
+    partial(add_list_options, no_trunc=True, filters=filter_keys("host", "label", "service", "stack")), _run_ls
+)
 CA: Final = CommandHandler(_configure_ca, _run_ca)

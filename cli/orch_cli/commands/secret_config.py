@@ -11,16 +11,18 @@ import orch
 from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters, parse_pairs
+from orch_cli.options.filters import read_filters, take_for_manager
+from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
+from orch_docker.filters import filter_keys
+from orch_docker.list_filters import SECRET_CONFIG_FILTERS, secret_or_config_matches
 from orch_model.labels import is_obsolete
 from orch_model.templates import files
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Secret
 from orch_support.text import natural_key
 
-_FILTERS = ("id", "name", "label", "stack")
 _BOTH: Final = Listing[Secret | Config](
     columns=(
         Column("ID", "ID", lambda item: item.id),
@@ -42,10 +44,10 @@ def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataOb
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     """Lists secrets or configs by name, without earlier contents."""
-    filters = parse_filters(arguments.filter, _FILTERS)
+    filters = read_filters(arguments)
     async with connect(arguments) as cluster:
-        items = await _objects(cluster, arguments).list(*filters, brief=True)
-    rows = _BOTH.rows(item for item in items if not is_obsolete(item))
+        items = await _objects(cluster, arguments).list(*take_for_manager(filters, "stack"), brief=True)
+    rows = _BOTH.rows(item for item in items if not is_obsolete(item) and secret_or_config_matches(filters, item))
     listing = SECRETS if arguments.command_group == "secret" else CONFIGS
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
     return EXIT_OK
@@ -106,6 +108,6 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     return await apply_to_references(lambda cluster, name: _objects(cluster, arguments).remove(name), arguments)
 
 
-LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, filters=SECRET_CONFIG_FILTERS | filter_keys("stack")), _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
 RM: Final = CommandHandler(_configure_references, _run_rm)

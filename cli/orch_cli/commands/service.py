@@ -12,12 +12,14 @@ import orch
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters
+from orch_cli.options.filters import read_filters, take_for_manager
 from orch_cli.output.listing import add_list_options, print_listing
 from orch_cli.output.routes import canary_table
-from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_without_tasks, service_rows
-from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_cli.output.services import SERVICES, note_without_tasks, service_rows
+from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_filters, select_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_docker.filters import filter_keys
+from orch_docker.list_filters import SERVICE_FILTERS, service_matches
 from orch_model.job_runs import active_run
 from orch_model.services.canary import awaits_promotion, has_canary, promotion_refusal
 from orch_model.services.modes import desired_tasks, is_scheduled, is_stopped, start_command
@@ -29,10 +31,11 @@ from orch_support.text import is_decimal
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, SERVICE_FILTERS)
+    filters = read_filters(arguments)
+    of_stacks = take_for_manager(filters, "stack")
     async with connect(arguments) as cluster:
-        services = await cluster.services.list(*filters)
-        counts = await cluster.services.task_counts(*filters)
+        services = [each for each in await cluster.services.list(*of_stacks) if service_matches(filters, each)]
+        counts = await cluster.services.task_counts(*of_stacks)
     print_listing(SERVICES, service_rows(services, counts), arguments)
     return EXIT_OK
 
@@ -43,7 +46,7 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, TASK_FILTERS)
+    for_manager, filters = read_task_filters(arguments)
     found: list[Service] = []
     tasks: list[Task] = []
     async with connect(arguments) as cluster:
@@ -54,8 +57,8 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
         status = await for_each(arguments.references, handle)
         identifiers = {service.id for service in found}
         if found:
-            listed = await cluster.tasks.list(*filters, brief=True, service=identifiers)
-            tasks = [task for task in listed if task.service_id in identifiers]
+            listed = await cluster.tasks.list(*for_manager, brief=True, service=identifiers)
+            tasks = [task for task in select_tasks(filters, listed) if task.service_id in identifiers]
         print_tasks(tasks, await cluster.nodes.by_id(task.node_id for task in tasks), arguments, services=found)
         if not arguments.quiet:
             note_without_tasks(found)
@@ -272,7 +275,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
         return await waiter.wait(cluster, updates, subject, "orch ps") or status
 
 
-LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, filters=SERVICE_FILTERS | filter_keys("stack")), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
 ROLLBACK: Final = CommandHandler(_configure_rollback, partial(_change, rollback=True))

@@ -8,12 +8,14 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.filters import add_prune_filter_option, read_filters, read_prune_filter
 from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, labels_text, print_listing
 from orch_cli.output.units import format_ago, format_size, format_time
+from orch_docker.list_filters import VOLUME_FILTERS, VOLUME_PRUNE_FILTERS, select_volumes
 from orch_model.volumes.copies import copy_state
-from orch_proto.node_pb2 import LocalVolume, PruneFilter
+from orch_proto.node_pb2 import LocalVolume
 from orch_support.text import first_few, natural_key
 
 _TASKS_SHOWN: Final = 4
@@ -21,7 +23,7 @@ _TASKS_SHOWN: Final = 4
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
     add_node_filter(parser)
-    add_list_options(parser)
+    add_list_options(parser, filters=VOLUME_FILTERS)
 
 
 def _shows_sizes(arguments: argparse.Namespace) -> bool:
@@ -69,8 +71,10 @@ VOLUMES: Final = Listing[LocalVolume](
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
+    filters = read_filters(arguments)
     async with connect(arguments) as cluster:
         volumes = await cluster.volumes.list(node=arguments.node, sizes=_shows_sizes(arguments))
+    volumes = select_volumes(filters, volumes)
     rows = VOLUMES.rows(volumes)
     print_listing(VOLUMES, sorted(rows, key=lambda row: (natural_key(row["Name"]), row["Node"])), arguments)
     for volume in volumes:
@@ -105,22 +109,16 @@ async def _run_create(arguments: argparse.Namespace) -> int:
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-a", "--all", action="store_true", help="also remove named volumes that no service mounts")
-    parser.add_argument("--filter", action="append", default=[], help="label=NAME[=VALUE] or label!=NAME[=VALUE]")
+    add_prune_filter_option(parser, VOLUME_PRUNE_FILTERS)
     parser.add_argument("-f", "--force", action="store_true", help="confirm that --all may delete data")
     add_node_filter(parser)
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
+    only = read_prune_filter(arguments)
     if arguments.all and not arguments.force:
         why = f"--all deletes the data of all unused volumes on {arguments.node or 'every node'}"
         raise UsageError("nothing was removed", why, "add --force to confirm")
-    only = PruneFilter()
-    for text in arguments.filter:
-        key, _, label = text.partition("=")
-        if key not in ("label", "label!") or not label:
-            raise UsageError(f"invalid filter {text!r}", "only labels are supported", "use label=NAME or label!=NAME")
-        labels = only.labels if key == "label" else only.excluded_labels
-        labels.append(label)
     async with connect(arguments) as cluster:
         nodes = await cluster.volumes.prune(named=arguments.all, only=only, node=arguments.node)
     for node in nodes:

@@ -1,35 +1,15 @@
-"""Parses the values of options: filters, pairs and times."""
+"""Parses the values of options: pairs and times."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from orch_cli.errors import UsageError
 from orch_model.services.modes import JOB_MODES
-from orch_proto.control_pb2 import Filter
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support.clock import now_unix_ms
-from orch_support.text import did_you_mean
 from orch_support.units import parse_duration_ms, parse_time_ms
-
-
-def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]:
-    """Parses ``KEY=VALUE`` options into filters. Values of the same key are ORed.
-
-    Raises:
-        UsageError: an option is malformed or has an unknown key.
-    """
-    found: dict[str, list[str]] = {}
-    for text in values:
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise UsageError(f"invalid filter {text!r}", "it has no =", "use KEY=VALUE")
-        if key not in known:
-            hint = did_you_mean(key, known) or f"known: {', '.join(sorted(known))}"
-            raise UsageError(f"the filter {key!r} is not supported by this command", "", hint)
-        found.setdefault(key, []).append(value)
-    return [Filter(key=key, values=items) for key, items in found.items()]
 
 
 def split_pairs(entries: Sequence[str], separator: str = "=") -> dict[str, str]:

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Generic, TextIO, TypeVar
 
+from orch_cli.options.filters import add_filter_option
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
+from orch_docker.filters import FilterKeys
 
 T = TypeVar("T")
 
@@ -63,8 +65,10 @@ class Listing(Generic[T]):
         return replace(self, columns=self.columns + self.select(field))
 
 
-def add_list_options(parser: argparse.ArgumentParser, *, no_trunc: bool = False, filters: bool = False) -> None:
-    """Adds the options that all lists share."""
+def add_list_options(
+    parser: argparse.ArgumentParser, *, no_trunc: bool = False, filters: FilterKeys | None = None
+) -> None:
+    """Adds the options that all lists share, and ``--filter`` if the list has `filters`."""
     parser.add_argument(
         "--format", metavar="FORMAT", default="table", help='table, json, "table {{.Name}}" or "{{.Name}}"'
     )
@@ -72,14 +76,7 @@ def add_list_options(parser: argparse.ArgumentParser, *, no_trunc: bool = False,
     if no_trunc:
         parser.add_argument("--no-trunc", action="store_true", help="show IDs and errors in full")
     if filters:
-        parser.add_argument(
-            "-f",
-            "--filter",
-            metavar="KEY=VALUE",
-            action="append",
-            default=[],
-            help="filter the list; repeat a key to match any of several values",
-        )
+        add_filter_option(parser, filters)
 
 
 def print_listing(

@@ -38,7 +38,7 @@ SERVICES: Final = Listing[_CountedService](
     quiet="ID",
 )
 
-SERVICE_FILTERS: Final = ("id", "name", "label", "mode", "stack")
+
 _PAUSES: Final = {UPDATE_STATE_PAUSED: "update paused", UPDATE_STATE_ROLLBACK_PAUSED: "rollback paused"}
 
 

@@ -6,9 +6,12 @@ import argparse
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from orch_cli.options.filters import read_filters, take_for_manager
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, short_id, truncate
 from orch_cli.output.units import format_ago
 from orch_docker.container_state import container_state
+from orch_docker.filters import FilterKeys, Filters
+from orch_docker.list_filters import TASK_FILTERS, task_matches
 from orch_model.enums import enum_word
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.canary import is_canary
@@ -16,6 +19,7 @@ from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.standalone_runs import created_at_ms, last_run
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
+from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortStatus, TaskState
 from orch_support.clock import now_unix_ms
@@ -60,7 +64,7 @@ TASKS: Final = Listing[_ListedTask](
 )
 
 ERROR_LENGTH: Final = 60  # Docker truncates at 30, which hides most reasons
-TASK_FILTERS: Final = ("id", "name", "node", "desired-state", "service", "label")
+_FILTERS: Final = TASK_FILTERS | {"desired-state": ("running", "shutdown", "accepted", "ready", "complete", "remove")}
 
 
 def state_name(state: TaskState.ValueType) -> str:
@@ -215,10 +219,21 @@ def _range_text(first: PortConfig | PortStatus, last: PortConfig | PortStatus) -
     return f"{first.host_ip or '*'}:{published}->{target}/{protocol_name(first.protocol)}"
 
 
-def add_task_list_options(parser: argparse.ArgumentParser) -> None:
+def add_task_list_options(parser: argparse.ArgumentParser, more_filters: FilterKeys | None = None) -> None:
     """Adds the options of a list of tasks."""
     parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
-    add_list_options(parser, no_trunc=True, filters=True)
+    add_list_options(parser, no_trunc=True, filters={**_FILTERS, **(more_filters or {})})
+
+
+def read_task_filters(arguments: argparse.Namespace) -> tuple[list[Filter], Filters]:
+    """Returns the filters of a list of tasks: those for the manager, and those that the command must apply."""
+    filters = read_filters(arguments)
+    return take_for_manager(filters, "id", "node", "service", "stack", "desired-state"), filters
+
+
+def select_tasks(filters: Filters, tasks: Iterable[Task]) -> list[Task]:
+    """Applies the filters ``name`` and ``label`` as ``docker service ps`` does."""
+    return [task for task in tasks if task_matches(filters, task, task.service_labels)]
 
 
 def print_tasks(

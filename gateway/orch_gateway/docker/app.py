@@ -20,6 +20,7 @@ from orch import (
     Unavailable,
 )
 from orch_docker.documents import InvalidDocumentError
+from orch_docker.filters import InvalidFilterError
 from orch_gateway.backend import Backend, NoLeader, NoManager
 from orch_gateway.docker import events, system, unsupported
 from orch_gateway.docker.buildx import routes as buildx
@@ -112,6 +113,8 @@ def _as_orch_error(error: Exception, route: ApiRoute) -> OrchError:
         return error
     if isinstance(error, InvalidDocumentError):
         return InvalidArgument(str(error))
+    if isinstance(error, InvalidFilterError):
+        return InvalidArgument(error.what, error.why, error.advice)
     if isinstance(error, UnicodeEncodeError):
         return InvalidArgument("invalid request", "it contains text that is not valid Unicode")
     _log.exception("request.failed", error, method=route.method, path=route.path)

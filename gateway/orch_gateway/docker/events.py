@@ -14,9 +14,9 @@ from aiohttp import web
 from orch import Cancelled, InvalidArgument, OrchError, OutcomeUnknown, Unavailable, UserRole
 from orch_docker.containers import swarm_labels
 from orch_docker.documents import Json
+from orch_docker.filters import Filters, filter_keys
 from orch_docker.networks import BRIDGE
 from orch_gateway.backend import Backend
-from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.access.image_scope import repository_of
@@ -28,6 +28,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_TASK, OBJECT_KIN
 
 #: Filters that select an object by the start of its name or ID.
 _OBJECT_FILTERS: Final = ("config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume")
+_FILTERS: Final = filter_keys("type", "event", "scope", "label", "image", *_OBJECT_FILTERS)
 #: A cluster's event has the time of its proposal, so it can appear this much later.
 _LATE_NS: Final = 5 * 10**9
 _RECONNECT_S: Final = 1.0
@@ -41,7 +42,7 @@ class _Source(Protocol):
 
 async def events(request: ApiRequest) -> web.StreamResponse:
     """Streams the events from ``since`` to ``until``. Without either, the stream starts now."""
-    filters = request.filters("type", "event", "scope", "label", "image", *_OBJECT_FILTERS)
+    filters = request.filters(_FILTERS)
     since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
     if until_ns and since_ns > until_ns:
         raise InvalidArgument("invalid time range", "`since` is after `until`")

@@ -12,10 +12,10 @@ from aiohttp import web
 
 from orch import Denial, InvalidArgument, PermissionDenied, Principal, UserRole
 from orch_docker.documents import Document
+from orch_docker.filters import FilterKeys, Filters, filter_keys
 from orch_gateway.authentication import TASK_PREFIX
 from orch_gateway.backend import Backend
 from orch_gateway.docker.bodies import read_body
-from orch_gateway.docker.filters import Filters
 
 _UNIX_TIME: Final = re.compile(r"(-?)([0-9]{1,12})(?:\.([0-9]{1,20}))?")
 
@@ -66,9 +66,9 @@ class ApiRequest:
         nanoseconds = int(fraction.ljust(9, "0")[:9])
         return min(int(seconds) * 10**9 + nanoseconds, 2**63 - 1)
 
-    def filters(self, *known: str) -> Filters:
-        """Returns the request's filters, which may only have the known keys."""
-        return Filters(self.text("filters"), known)
+    def filters(self, known: FilterKeys, *other_keys: str) -> Filters:
+        """Returns the request's filters, which may only have the `known` keys and the `other_keys`."""
+        return Filters.from_json(self.text("filters"), {**known, **filter_keys(*other_keys)})
 
     async def document(self) -> Document:
         """Reads the JSON body. An empty body is an empty object.

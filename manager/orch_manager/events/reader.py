@@ -17,6 +17,7 @@ from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_model.access.teams import starts_with_team
+from orch_model.events import EVENT_FILTERS, passes_filters
 from orch_model.prune_filters import has_label
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_TIER_DETAILS, ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
@@ -33,7 +34,6 @@ _LATE_S: Final = 1.0
 #: Some candidates may turn out not to be selected.
 _SPARE_CANDIDATES: Final = 10
 _KINDS: Final = {"stack": Stack, "service": Service, "node": Node}
-_KEYS: Final = ("id", "name", "label", *_KINDS)
 
 
 class _Selection:
@@ -49,8 +49,8 @@ class _Selection:
         self._wanted: dict[str, set[str]] = {}
         self.since_unix_ms = request.since_unix_ms
         for each in request.filters:
-            if each.key not in _KEYS:
-                advice = f"the filters are {', '.join(_KEYS)}"
+            if each.key not in EVENT_FILTERS:
+                advice = f"the filters are {', '.join(EVENT_FILTERS)}"
                 raise InvalidArgument("cannot filter", f"events have no filter '{each.key}'", advice)
             self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
         self._where = " AND ".join([condition, *self._conditions()])
@@ -81,7 +81,7 @@ class _Selection:
         for key, values in self._wanted.items():
             if key in _KINDS:
                 yield f"{key} IN ({', '.join(map(self._bind, values))})"
-            elif key != "label":
+            elif key in ("id", "name"):
                 rows = ", ".join(f"({self._bind(value)})" for value in values) or "(NULL)"
                 matches = "instr(id, column1) = 1" if key == "id" else "instr(name, column1) > 0"
                 yield f"EXISTS (SELECT 1 FROM (VALUES {rows}) WHERE {matches})"
@@ -112,15 +112,17 @@ class _Selection:
         return database.read(where, self._values, self._parts, limit, by=self._column, newest_first=newest_first)
 
     def shows(self, event: ClusterEvent) -> bool:
-        """Returns whether a candidate is visible and has the labels."""
+        """Returns whether a candidate is visible, and passes the filters that are not part of the SQL condition."""
         if self._team not in ("", event.team) and event.kind not in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER):
+            return False
+        if not passes_filters(event, self._wanted):
             return False
         if "label" not in self._wanted:
             return True
         # A task's events are stored without labels, so those of its service apply.
         services = self._store.find(Service, name=event.attributes["service"]) if event.kind == OBJECT_KIND_TASK else []
         labels = labels_of(services[0]) if services else event.labels
-        return any(has_label(labels, value) for value in self._wanted["label"])
+        return all(has_label(labels, value) for value in self._wanted["label"])
 
     def misses(self, gap: ClusterEvent) -> bool:
         """Returns whether a gap may hide selected events."""

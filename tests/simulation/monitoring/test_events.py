@@ -217,6 +217,25 @@ def test_one_users_searches_do_not_hold_up_anothers(tmp_path: Path) -> None:
     run(scenario())
 
 
+def test_dockers_filters_select_by_type_action_and_object(tmp_path: Path) -> None:
+    """``container`` means a task, and ``--last`` counts only the events that match."""
+
+    async def scenario() -> None:
+        async with shop(tmp_path) as cluster:
+
+            async def found(last: int = 0, **filters: str) -> list[ClusterEvent]:
+                conditions = [Filter(key=key, values=[value]) for key, value in filters.items()]
+                return await read(cluster, until_position=2**60, last=last, filters=conditions)
+
+            assert {event.kind for event in await found(type="container")} == {types.OBJECT_KIND_TASK}
+            assert {event.action for event in await found(event="running")} == {"running"}
+            assert {event.object_name for event in await found(container="shop_web.2")} == {"shop_web.2"}
+            assert [event.kind for event in await found(last=1, type="node")] == [types.OBJECT_KIND_NODE]
+            assert not await found(volume="shop_web")
+
+    run(scenario())
+
+
 def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
     """Managers and pages hold hundreds of events at once. Small labels stay, for filters."""
 

@@ -11,7 +11,7 @@ from google.protobuf import text_format
 import orch
 from orch._convergence.wait import last_progress
 from orch_cli.output.tasks import task_reason
-from orch_gateway.docker.filters import Filters
+from orch_docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
 from orch_proto.objects_pb2 import Task
@@ -48,7 +48,7 @@ CONVERGED = orch.Outcome.CONVERGED
 def counted_by_docker(cluster: Cluster) -> int:
     """Returns the number that the progress bar of `docker service scale` compares with the replicas."""
     state = MirroredState(services={cluster.web.id: cluster.web}, tasks={t.id: t for t in cluster.store.all(Task)})
-    tasks = [json.loads(text) for _, text in docker_tasks._awaited(state, cluster.web, Filters("", ()))]
+    tasks = [json.loads(text) for _, text in docker_tasks._awaited(state, cluster.web, Filters({}, {}))]
     return sum(task["DesiredState"] == task["Status"]["State"] == "running" for task in tasks)
 
 

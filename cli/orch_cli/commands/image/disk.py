@@ -8,13 +8,15 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
+from orch_cli.options.filters import add_prune_filter_option, read_prune_filter
 from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import IMAGES, image_rows
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size
+from orch_docker.list_filters import PRUNE_FILTERS
 from orch_model.shortages import used_percent
 from orch_proto.node_pb2 import DiskUsage, ImagePruneResult
 from orch_proto.objects_pb2 import NodeState
@@ -100,12 +102,28 @@ async def _run_df(arguments: argparse.Namespace) -> int:
 
 def _configure_prune(parser: argparse.ArgumentParser, all_help: str) -> None:
     parser.add_argument("-a", "--all", action="store_true", help=all_help)
-    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)  # Docker's, to skip its question
+    add_prune_filter_option(parser, PRUNE_FILTERS)
+    add_node_filter(parser)
+
+
+def _configure_prune_cache(parser: argparse.ArgumentParser) -> None:
+    # Docker's options. The first two change nothing here, and `_run_prune` explains why it refuses the third.
+    parser.add_argument("-a", "--all", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--filter", action="append", default=[], help=argparse.SUPPRESS)
     add_node_filter(parser)
 
 
 async def _run_prune(arguments: argparse.Namespace, *, images: bool = False, cache: bool = False) -> int:
     """Prunes one node or all ready nodes, and prints what was removed."""
+    if cache and arguments.filter:
+        why = "the build cache cannot be filtered"
+        if not images:
+            raise UsageError("nothing was removed", why, "leave out --filter to remove all of its unused entries")
+        note(f"Only images are pruned, because {why}.")
+        cache = False
+    only = read_prune_filter(arguments)
     freed: list[int] = []
     async with connect(arguments) as cluster:
         if arguments.node:
@@ -124,7 +142,8 @@ async def _run_prune(arguments: argparse.Namespace, *, images: bool = False, cac
         async def handle(node_id: str) -> None:
             with transfer_display() as show:
                 if images:
-                    report(await cluster.images.prune(tagged=arguments.all, node=node_id, on_progress=show), node_id)
+                    pruned = await cluster.images.prune(tagged=arguments.all, only=only, node=node_id, on_progress=show)
+                    report(pruned, node_id)
                 if cache:
                     report(await cluster.images.prune_build_cache(node=node_id, on_progress=show), node_id)
 
@@ -138,9 +157,7 @@ PRUNE: Final = CommandHandler(
     partial(_configure_prune, all_help="also remove unused tagged images"), partial(_run_prune, images=True, cache=True)
 )
 PRUNE_IMAGES: Final = CommandHandler(
-    partial(_configure_prune, all_help="also remove unused tagged images and the build cache"),
+    partial(_configure_prune, all_help="also remove unused tagged images and, without --filter, the build cache"),
     partial(_run_prune, images=True),
 )
-PRUNE_CACHE: Final = CommandHandler(
-    partial(_configure_prune, all_help="ignored: all unused cache entries are removed"), partial(_run_prune, cache=True)
-)
+PRUNE_CACHE: Final = CommandHandler(_configure_prune_cache, partial(_run_prune, cache=True))

@@ -8,10 +8,13 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.options.filters import read_filters
 from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import IMAGES, image_rows, split_tag
 from orch_cli.output.listing import add_list_options, print_listing
+from orch_docker.list_filters import IMAGE_FILTERS, select_images
 from orch_model.images.references import image_reference_problem
+from orch_proto.node_pb2 import ImageInspectResult
 from orch_support.text import natural_key
 
 # ---- ls ----------------------------------------------------------------------------------------------
@@ -20,12 +23,17 @@ from orch_support.text import natural_key
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("repository", metavar="REPOSITORY[:TAG]", nargs="?", default="")
     add_node_filter(parser)
-    add_list_options(parser, no_trunc=True)
+    add_list_options(parser, no_trunc=True, filters=IMAGE_FILTERS)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
+    filters = read_filters(arguments)
     async with connect(arguments) as cluster:
-        images = await cluster.images.list(node=arguments.node)
+
+        async def find(reference: str) -> ImageInspectResult:
+            return (await cluster.images.inspect(reference, node=arguments.node))[0]
+
+        images = await select_images(filters, await cluster.images.list(node=arguments.node), find)
     rows = [row for image in images for row in image_rows(image, no_trunc=arguments.no_trunc)]
     if arguments.repository:
         name, tag = split_tag(arguments.repository)

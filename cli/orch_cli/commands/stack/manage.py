@@ -10,12 +10,13 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters
+from orch_cli.options.filters import read_filters
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
-from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
-from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_cli.output.services import SERVICES, service_rows
+from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_filters, select_tasks
 from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_docker.list_filters import SERVICE_FILTERS, service_matches
 from orch_proto.objects_pb2 import Stack
 from orch_support.text import natural_key
 
@@ -73,15 +74,17 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, TASK_FILTERS)
+    for_manager, filters = read_task_filters(arguments)
     async with connect(arguments) as cluster:
         stack = await _find(cluster, arguments.stack)
         if stack is None:
             raise CliError(
                 f"nothing found in stack: {arguments.stack}", "there is no such stack", "`orch stack ls` lists them"
             )
-        tasks = await cluster.tasks.list(*filters, brief=True, stack=[stack.id, stack.annotations.name])
-        services = await cluster.services.list(*filters, faulted="true", stack=stack.id)
+        tasks = await cluster.tasks.list(*for_manager, brief=True, stack=[stack.id, stack.annotations.name])
+        tasks = select_tasks(filters, tasks)
+        services = await cluster.services.list(*for_manager, faulted="true", stack=stack.id)
+        services = [each for each in services if service_matches(filters, each)]
         services += [each for each in await cluster.services.list(stack=stack.id) if not each.fault]
         nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
     print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments, services=services)
@@ -90,17 +93,18 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 def _configure_services(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
-    add_list_options(parser, filters=True)
+    add_list_options(parser, filters=SERVICE_FILTERS)
 
 
 async def _run_services(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, set(SERVICE_FILTERS) - {"stack"})  # it would add another stack
+    filters = read_filters(arguments)
     async with connect(arguments) as cluster:
         stack = await _find(cluster, arguments.stack)
         if stack is None:
             note(f"Nothing found in stack: {arguments.stack}")
             return EXIT_OK
-        services = await cluster.services.list(*filters, stack=[stack.id, stack.annotations.name])
+        services = await cluster.services.list(stack=[stack.id, stack.annotations.name])
+        services = [each for each in services if service_matches(filters, each)]
         counts = await cluster.services.task_counts(stack=[stack.id, stack.annotations.name])
     print_listing(SERVICES, service_rows(services, counts), arguments)
     return EXIT_OK

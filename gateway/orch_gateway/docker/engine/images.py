@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import fnmatch
 import json
-import re
-from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole
+from orch import FailedPrecondition, NotFound, UserRole
 from orch_docker.documents import Json
+from orch_docker.filters import filter_keys
 from orch_docker.images import history_documents, image_document, image_summary_document, tags_of
+from orch_docker.list_filters import IMAGE_FILTERS, PRUNE_FILTERS, select_images, with_references
 from orch_gateway.backend import Backend
 from orch_gateway.docker.buildx.clients import buildx_client
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.access.image_scope import repository_of
-from orch_model.prune_filters import is_selected
 from orch_proto import node_pb2 as calls
 
-#: For all patterns of a request together. Translating a pattern takes quadratic time.
-_MAX_PATTERN_CHARACTERS: Final = 512
-_BUILD_CACHE_FILTERS: Final = "label label! until unused-for id parent type description inuse shared private"
+_BUILD_CACHE_FILTERS: Final = PRUNE_FILTERS | filter_keys(
+    "unused-for", "id", "parent", "type", "description", "inuse", "shared", "private"
+)
 
 
 async def node_images(backend: Backend) -> list[calls.ImageSummary]:
@@ -56,43 +54,14 @@ def with_tag(name: str, tag: str) -> str:
 
 async def list_images(request: ApiRequest) -> web.Response:
     """Lists the images. A reference filter also hides their other names."""
-    filters = request.filters("before", "dangling", "label", "label!", "reference", "since", "until")
-    conditions = filters.prune_filter()
-    dangling = filters.flag("dangling")
-    images = [
-        image
-        for image in await node_images(request.backend)
-        if is_selected(conditions, image.labels, image.created_at_unix_ms)
-    ]
-    if dangling is not None:
-        images = [image for image in images if dangling == (not tags_of(image))]
-    for reference in filters.values("before"):
-        before_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
-        images = [image for image in images if image.created_at_unix_ms < before_ms]
-    for reference in filters.values("since"):
-        since_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
-        images = [image for image in images if image.created_at_unix_ms > since_ms]
-    if patterns := filters.values("reference") or request.text("filter").split():
-        matchers = _matchers(patterns)
-        for image in images:
-            image.references[:] = [name for name in image.references if any(matches(name) for matches in matchers)]
-        images = [image for image in images if image.references]
+    filters = request.filters(IMAGE_FILTERS)
+    images = await select_images(filters, await node_images(request.backend), partial(find_image, request.backend))
+    if not filters.values("reference"):
+        images = with_references(images, request.text("filter").split())
     shared_size = request.flag("shared-size")
     return web.json_response(
         [image_summary_document(image, request.version, shared_size=shared_size) for image in images]
     )
-
-
-def _matchers(patterns: Sequence[str]) -> list[Callable[[str], bool]]:
-    if len(" ".join(patterns)) > _MAX_PATTERN_CHARACTERS:
-        raise InvalidArgument("invalid filter 'reference'", f"it exceeds {_MAX_PATTERN_CHARACTERS} characters")
-    # `fnmatchcase` would keep 32,768 compiled patterns in memory.
-    return [partial(_matches, re.compile(fnmatch.translate(each)), each.count("/")) for each in patterns]
-
-
-def _matches(pattern: re.Pattern[str], slashes: int, name: str) -> bool:
-    """Matches a reference or its repository. As in Go's path.Match, wildcards do not match a slash."""
-    return name.count("/") == slashes and bool(pattern.match(name) or pattern.match(repository_of(name)))
 
 
 async def inspect_image(request: ApiRequest) -> web.Response:
@@ -136,7 +105,7 @@ async def remove_image(request: ApiRequest) -> web.Response:
 
 async def prune_images(request: ApiRequest) -> web.Response:
     """Removes the images that no task or service needs. A team owns none of those."""
-    filters = request.filters("dangling", "label", "label!", "until")
+    filters = request.filters(PRUNE_FILTERS, "dangling")
     if request.backend.principal.team:  # a denial would fail `docker system prune`
         return web.json_response({"ImagesDeleted": None, "SpaceReclaimed": 0})
     pruned = await request.backend.client.images.prune(
@@ -151,10 +120,9 @@ def _removals(result: calls.ImageRemoveResult | calls.ImagePruneResult) -> list[
 
 async def prune_build_cache(request: ApiRequest) -> web.Response:
     """Clears the build cache. It cannot be pruned in part, so a request for that removes nothing."""
-    keys = _BUILD_CACHE_FILTERS.split()
     freed_bytes = 0
     # An error would fail `docker system prune --filter`, after it has removed everything else.
-    is_partial = any(map(request.filters(*keys).values, keys)) or request.integer("keep-storage", 0)
+    is_partial = request.filters(_BUILD_CACHE_FILTERS) or request.integer("keep-storage", 0)
     if not is_partial and not request.backend.principal.team:
         node_id = await request.backend.node_id()
         freed_bytes = (await request.backend.client.images.prune_build_cache(node=node_id)).freed_bytes

@@ -7,6 +7,7 @@ from typing import Final
 from aiohttp import web
 
 from orch import FailedPrecondition, NotFound, UserRole
+from orch_docker.list_filters import VOLUME_FILTERS, VOLUME_PRUNE_FILTERS, select_volumes
 from orch_docker.volumes import volume_document
 from orch_gateway.backend import Backend, NoManager
 from orch_gateway.docker.errors import ApiError
@@ -22,19 +23,7 @@ async def node_volumes(backend: Backend) -> list[LocalVolume]:
 
 async def list_volumes(request: ApiRequest) -> web.Response:
     """Lists the volumes, with a warning for each damaged one."""
-    filters = request.filters("dangling", "driver", "label", "name")
-    dangling = filters.flag("dangling")
-
-    def matches(volume: LocalVolume) -> bool:
-        is_unused = not (volume.used_by or volume.needed_by)
-        return (
-            dangling in (None, is_unused)
-            and filters.equals("driver", volume.driver)
-            and filters.has_labels(volume.labels)
-            and filters.matches_name(volume.name)
-        )
-
-    volumes = list(filter(matches, await node_volumes(request.backend)))
+    volumes = select_volumes(request.filters(VOLUME_FILTERS), await node_volumes(request.backend))
     warnings = [f"volume {volume.name}: {volume.damage}" for volume in volumes if volume.damage]
     return web.json_response({"Volumes": list(map(volume_document, volumes)), "Warnings": warnings or None})
 
@@ -80,7 +69,7 @@ async def remove_volume(request: ApiRequest) -> web.Response:
 
 async def prune_volumes(request: ApiRequest) -> web.Response:
     """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
-    filters = request.filters("all", "label", "label!")
+    filters = request.filters(VOLUME_PRUNE_FILTERS, "all")
     named = filters.flag("all") or request.version < (1, 42)
     only = filters.prune_filter()
     request.backend.require_leader()

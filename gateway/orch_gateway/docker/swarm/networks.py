@@ -10,9 +10,9 @@ from aiohttp import web
 from orch import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, UserRole
 from orch_docker.container_state import is_running
 from orch_docker.documents import Json
+from orch_docker.list_filters import NETWORK_FILTERS, PRUNE_FILTERS, network_matches
 from orch_docker.networks import BRIDGE, INGRESS, LOCAL_NETWORKS, as_shown, network_document, read_network_spec
 from orch_gateway.backend import Backend
-from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm import stack_deploys
@@ -65,28 +65,15 @@ async def find_network(backend: Backend, reference: str) -> Network:
         raise
 
 
-def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
-    return (
-        filters.matches("id", network["Id"].startswith)
-        and filters.matches_name(network["Name"])
-        and filters.equals("driver", network["Driver"])
-        and filters.equals("scope", network["Scope"])
-        and filters.equals("type", "builtin" if network["Name"] in LOCAL_NETWORKS else "custom")
-        and filters.flag("dangling") in (None, network["Id"] in unused)
-        and filters.has_labels(network["Labels"])
-    )
-
-
 async def list_networks(request: ApiRequest) -> web.Response:
     """Lists the networks."""
-    filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
-    filters.restrict("type", "builtin", "custom")
+    filters = request.filters(NETWORK_FILTERS)
     wants_unused = filters.values("dangling") and request.backend.is_manager
     unused: set[str] = set()
     if wants_unused:
         unused = {network.id for network in await request.backend.client.networks.unused()}
     documents = map(network_document, await _all_networks(request.backend))
-    found = [document for document in documents if _matches(filters, document, unused)]
+    found = [document for document in documents if network_matches(filters, document, unused)]
     if stack_deploys.hides_names(request, filters.values("label")):
         found = [{**document, "Name": f"{document['Name']} (to be compared)"} for document in found]
     return web.json_response(found)
@@ -176,7 +163,7 @@ async def remove_network(request: ApiRequest) -> web.Response:
 
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
-    conditions = request.filters("label", "label!", "until").prune_filter()
+    conditions = request.filters(PRUNE_FILTERS).prune_filter()
     backend = request.backend
     bridge = default_network_name(request.backend.principal.team)
     backend.require_leader()

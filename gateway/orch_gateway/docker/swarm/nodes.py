@@ -10,23 +10,20 @@ from aiohttp import web
 from orch import OutOfDate, UserRole
 from orch_docker.cluster import tls_info
 from orch_docker.documents import Json
+from orch_docker.list_filters import NODE_FILTERS, node_matches
 from orch_docker.nodes import node_document, read_node_spec
-from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
 from orch_proto.objects_pb2 import Cluster, Node
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
 def list_nodes(request: ApiRequest, state: MirroredState) -> str:
     """Lists the nodes that match the filters."""
-    filters = request.filters("id", "name", "label", "node.label", "role", "membership")
-    filters.restrict("role", "manager", "worker")
-    filters.restrict("membership", "accepted", "pending")
+    filters = request.filters(NODE_FILTERS)
     nodes = state.nodes.values()
     cluster = state.cluster
-    return json.dumps([_document(node, cluster) for node in nodes if _matches(node, filters)])
+    return json.dumps([_document(node, cluster) for node in nodes if node_matches(filters, node)])
 
 
 async def inspect_node(request: ApiRequest) -> web.Response:
@@ -56,18 +53,6 @@ def _document(node: Node, cluster: Cluster) -> Json:
     # Clients follow a root CA rotation by comparing each node's TLSInfo with the cluster's.
     is_current = node.certificate.roots_digest == cluster.root_ca.summary.roots_digest
     return node_document(node, tls_info(cluster) if is_current else None)
-
-
-def _matches(node: Node, filters: Filters) -> bool:
-    names = (node.description.hostname, node.spec.annotations.name)
-    return (
-        filters.matches("id", node.id.startswith)
-        and any(filters.matches("name", name.startswith) for name in names)
-        and filters.has_labels(node.description.engine.labels)
-        and filters.has_labels(node.spec.annotations.labels, "node.label")
-        and filters.equals("role", "manager" if node.role == NODE_ROLE_MANAGER else "worker")
-        and filters.equals("membership", "accepted")
-    )
 
 
 ROUTES: Final = (

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from orch import DataObjects, InvalidArgument, NotFound, UserRole
 from orch_docker.documents import Document
+from orch_docker.list_filters import SECRET_CONFIG_FILTERS, secret_or_config_matches
 from orch_docker.secrets_configs import data_document
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.labels import is_obsolete
@@ -53,16 +54,10 @@ async def _find(kind: _Kind, request: ApiRequest) -> Secret | Config:
 
 
 async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
-    filters = request.filters("id", "label", "name", "names")
+    filters = request.filters(SECRET_CONFIG_FILTERS)
     items: list[Secret | Config] = await _objects(kind, request).list()
     documents = [
-        data_document(item)
-        for item in items
-        if not is_obsolete(item)
-        and filters.matches("id", item.id.startswith)
-        and filters.matches("name", item.spec.annotations.name.startswith)
-        and filters.equals("names", item.spec.annotations.name)
-        and filters.has_labels(item.spec.annotations.labels)
+        data_document(item) for item in items if not is_obsolete(item) and secret_or_config_matches(filters, item)
     ]
     return web.json_response(documents)
 

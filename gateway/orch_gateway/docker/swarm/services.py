@@ -9,9 +9,9 @@ from typing import Final
 from aiohttp import web
 
 from orch import InvalidArgument, NotFound, OutOfDate, UserRole, repeat_if_out_of_date
+from orch_docker.list_filters import SERVICE_FILTERS, service_matches
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_document, service_status_document
-from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -37,13 +37,12 @@ def find_service(state: MirroredState, reference: str) -> Service:
 
 async def list_services(request: ApiRequest, state: MirroredState) -> str:
     """Lists the services that match the filters, with their task counts on request."""
-    filters = request.filters("id", "name", "label", "mode", "runtime")
+    filters = request.filters(SERVICE_FILTERS, "runtime")
     with_status = request.flag("status")
-    filters.restrict("mode", "replicated", "global", "replicated-job", "global-job")
     counts = await request.backend.client.services.task_counts() if with_status else {}
     items = []
     for service in state.services.values():
-        if not service.pending_delete and _matches(service, filters):
+        if not service.pending_delete and service_matches(filters, service) and filters.equals("runtime", "container"):
             text = state.json_of(service, service_document)
             if with_status:
                 status = service_status_document(service, counts[service.id])
@@ -117,16 +116,6 @@ async def _latest(request: ApiRequest) -> MirroredState:
 
 def _registry_auth(request: ApiRequest, spec: ServiceSpec) -> RegistryLogin | bool:
     return header_login(request, spec.task.container.image) or False
-
-
-def _matches(service: Service, filters: Filters) -> bool:
-    return (
-        filters.matches("id", service.id.startswith)
-        and filters.matches("name", service.spec.annotations.name.startswith)
-        and filters.has_labels(service.spec.annotations.labels)
-        and filters.equals("mode", (service.spec.mode.WhichOneof("mode") or "replicated").replace("_", "-"))
-        and filters.equals("runtime", "container")
-    )
 
 
 ROUTES: Final = (

@@ -8,8 +8,9 @@ from contextlib import suppress
 from typing import Final
 
 from orch import InvalidArgument, NotFound, UserRole
+from orch_docker.filters import Filters
+from orch_docker.list_filters import TASK_FILTERS, task_matches
 from orch_docker.service_to_docker import desired_state_name, task_document
-from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS
@@ -25,7 +26,7 @@ from orch_proto.types_pb2 import TASK_STATE_REMOVE, TASK_STATE_RUNNING, TaskStat
 
 async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
     """Lists the tasks that match the filters."""
-    filters = request.filters("id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime")
+    filters = request.filters(TASK_FILTERS, "_up-to-date", "runtime")
     for word in filters.values("desired-state"):
         if f"TASK_STATE_{word.upper()}" not in dict(TaskState.items()):
             raise InvalidArgument(f"invalid desired-state filter {word!r}", "", "use running, shutdown or accepted")
@@ -98,9 +99,7 @@ async def inspect_task(request: ApiRequest, state: MirroredState) -> str:
 
 def _matches(task: Task, service: Service, filters: Filters) -> bool:
     return (
-        filters.matches("id", task.id.startswith)
-        and filters.matches("name", task_name(task).startswith)
-        and filters.has_labels(service.spec.annotations.labels)
+        task_matches(filters, task, service.spec.annotations.labels)
         and filters.matches("desired-state", lambda word: word.lower() == desired_state_name(task))
         and filters.equals("runtime", "container")
     )

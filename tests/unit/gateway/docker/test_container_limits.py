@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from orch import Principal
+from orch_docker.filters import InvalidFilterError, name_pattern
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
-from orch_gateway.docker.filters import name_pattern
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExecCall
 from orch_rpc.callers import UserRole
@@ -50,7 +50,7 @@ def test_flood_of_execs_displaces_only_its_own() -> None:
 @pytest.mark.parametrize("text", ["(.|.)*!", "(.|.){40}!", "(?x)(.|.) *!", ".+.+.+.+!", ".?" * 30, "["])
 def test_expensive_name_filters_are_refused(text: str) -> None:
     """A filter cannot make the regular expression engine backtrack for long."""
-    with pytest.raises(InvalidArgument):
+    with pytest.raises(InvalidFilterError):
         name_pattern(text)
 
 

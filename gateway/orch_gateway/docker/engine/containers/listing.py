@@ -6,43 +6,26 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, OrchError, UserRole
-from orch_docker.container_state import exit_code, is_restarting, is_running
+from orch import OrchError, UserRole
+from orch_docker.container_filters import CONTAINER_FILTERS, container_matches, created_between
+from orch_docker.container_state import is_restarting, is_running
 from orch_docker.containers import DescribedContainer
-from orch_docker.documents import Document, Json
+from orch_docker.documents import Document
 from orch_docker.networks import as_shown
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.lookup import find_container, find_settled_container, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
-from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.services.standalone_runs import created_at_ms
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_support.clock import now_unix_ms
-from orch_support.text import is_decimal
 
-_FILTERS: Final = (
-    "ancestor",
-    "before",
-    "exited",
-    "expose",
-    "health",
-    "id",
-    "is-task",
-    "label",
-    "name",
-    "network",
-    "publish",
-    "since",
-    "status",
-    "volume",
-)
 _CACHED_IMAGES: Final = 128
 #: Image IDs and configurations by node and digest. They never change.
 _images: Final[dict[tuple[str, str], tuple[str, Document]]] = {}
@@ -51,29 +34,21 @@ _volume_directories: Final[dict[str, str]] = {}
 
 async def list_containers(request: ApiRequest) -> web.Response:
     """Lists the containers of this node, newest first."""
-    filters = request.filters(*_FILTERS)
+    filters = request.filters(CONTAINER_FILTERS)
     limit = request.integer("limit", 0)
-    filters.restrict("status", "created", "restarting", "running", "removing", "paused", "exited", "dead")
-    filters.restrict("health", "starting", "healthy", "unhealthy", "none")
-    filters.restrict("is-task", "true", "false")
     tasks = await local_containers(request.backend)
     includes_stopped = request.flag("all") or limit > 0 or filters.values("status")
     if not includes_stopped:
         tasks = [task for task in tasks if is_running(task) or is_restarting(task)]
     tasks = [task for task in tasks if filters.matches_name(task_name(task), f"/{task_name(task)}")]
-    if since := filters.values("since"):
-        since_ms = created_at_ms(await find_container(request.backend, since[-1]))
-        tasks = [task for task in tasks if created_at_ms(task) > since_ms]
-    if before := filters.values("before"):
-        before_ms = created_at_ms(await find_container(request.backend, before[-1]))
-        tasks = [task for task in tasks if created_at_ms(task) < before_ms]
+    tasks = await created_between(filters, tasks, partial(find_container, request.backend))
     now_ms = now_unix_ms()
     described = ((each, each.summary(now_ms)) for each in await describe(request.backend, tasks))
     sizes = await ContainerSizes.measure(request.backend) if tasks and request.flag("size") else None
     found = [
         summary | (sizes.of(container) if sizes else {})
         for container, summary in described
-        if _matches(filters, container, summary)
+        if container_matches(filters, container, summary)
     ]
     return web.json_response(found[:limit] if limit > 0 else found)
 
@@ -153,43 +128,6 @@ async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, D
             del _images[next(iter(_images))]
         _images[node_id, reference] = image
     return image
-
-
-def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> bool:
-    task = container.task
-    endpoints = summary["NetworkSettings"]["Networks"]
-    volumes = {mount.get(key) for mount in summary["Mounts"] for key in ("Name", "Source", "Destination")}
-
-    def is_network(value: str) -> bool:
-        return value in endpoints or any(each["NetworkID"].startswith(value) for each in endpoints.values())
-
-    def is_image(value: str) -> bool:
-        is_name = summary["Image"].partition("@")[0].removesuffix(":latest") == value.removesuffix(":latest")
-        return is_name or container.image_id.startswith((value, f"sha256:{value}"))
-
-    return (
-        filters.has_labels(summary["Labels"])
-        and filters.matches("id", summary["Id"].startswith)
-        and filters.equals("status", summary["State"])
-        and filters.equals("health", container.health)
-        and filters.equals("exited", str(exit_code(task)) if summary["State"] == "exited" else "")
-        and filters.equals("is-task", str("com.docker.swarm.task" in summary["Labels"]).lower())
-        and filters.matches("ancestor", is_image)
-        and filters.matches("network", is_network)
-        and filters.matches("volume", lambda value: value in volumes)
-        and filters.matches("expose", lambda value: _has_port(summary["Ports"], "PrivatePort", value))
-        and filters.matches("publish", lambda value: _has_port(summary["Ports"], "PublicPort", value))
-    )
-
-
-def _has_port(ports: list[Json], key: str, value: str) -> bool:
-    numbers, _, protocol = value.partition("/")
-    low, _, high = numbers.partition("-")
-    if not (is_decimal(low) and is_decimal(high or low)):
-        raise InvalidArgument(f"invalid port filter {value!r}", "", "use PORT[-PORT][/PROTOCOL]")
-    return any(
-        port["Type"] == (protocol or "tcp") and int(low) <= port.get(key, -1) <= int(high or low) for port in ports
-    )
 
 
 ROUTES: Final = (

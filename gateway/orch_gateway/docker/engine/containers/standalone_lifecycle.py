@@ -12,6 +12,7 @@ from aiohttp import web
 
 from orch import AlreadyExists, Container, ContainerNotStartedError, InvalidArgument, NotFound, OrchError, UserRole
 from orch_docker.container_state import is_restarting, is_running
+from orch_docker.list_filters import PRUNE_FILTERS
 from orch_docker.standalone import ignored_warnings, read_attachment, read_changeable, read_standalone_spec
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.listing import describe
@@ -215,7 +216,7 @@ async def remove(request: ApiRequest, container: Container) -> web.Response | No
 async def prune(request: ApiRequest) -> web.Response:
     """Removes this node's standalone containers that are not running."""
     backend = request.backend
-    conditions = request.filters("label", "label!", "until").prune_filter()
+    conditions = request.filters(PRUNE_FILTERS).prune_filter()
     backend.require_leader()
     removed = []
     freed_bytes = 0

@@ -1,17 +1,17 @@
-"""The ``filters`` query parameter."""
+"""Docker's filters, as the Docker API and the ``--filter`` option of the command line take them."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Final
 
-from orch import InvalidArgument
 from orch_model.prune_filters import has_label
 from orch_proto.node_pb2 import PruneFilter
 from orch_support.clock import now_unix_ms
+from orch_support.errors import ExplainedError
 from orch_support.units import parse_time_ms
 
 _MAX_PATTERN_LENGTH: Final = 256
@@ -22,30 +22,42 @@ _REPEATED_GROUP: Final = re.compile(r"\)[*+{]")
 #: Every ``(?``, such as a lookahead, except ``(?i)`` and ``(?:``.
 _SPECIAL_GROUP: Final = re.compile(r"\(\?(?!i\)|:)")
 
+#: The keys that a list accepts, each with its valid values. A key without values accepts any.
+FilterKeys = Mapping[str, Sequence[str]]
+
+
+class InvalidFilterError(ExplainedError):
+    """A filter is malformed, or has an unknown key or value."""
+
+
+def filter_keys(*keys: str, **choices: Sequence[str]) -> dict[str, Sequence[str]]:
+    """Declares `FilterKeys`: the `keys` accept any value, and the `choices` only those given."""
+    return {**dict.fromkeys(keys, ()), **choices}
+
 
 def _unix_ms(text: str) -> int:
     try:
         return parse_time_ms(text, now_unix_ms())
     except (ValueError, OverflowError):
-        raise InvalidArgument(f"invalid time {text!r}", "", "use a timestamp, or a duration such as 24h") from None
+        raise InvalidFilterError(f"invalid time {text!r}", "", "use a timestamp, or a duration such as 24h") from None
 
 
 def name_pattern(text: str) -> re.Pattern[str]:
     """Compiles a name filter. Python's engine backtracks, so a complex pattern could block the gateway.
 
     Raises:
-        InvalidArgument: the pattern is malformed or too complex.
+        InvalidFilterError: the pattern is malformed or too complex.
     """
     pattern = text.removeprefix(".*").removesuffix(".*")
     repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?("))
     exceeds_limits = len(pattern) > _MAX_PATTERN_LENGTH or repeats > 1 or choices > 2
     if exceeds_limits or _REPEATED_GROUP.search(pattern) or _SPECIAL_GROUP.search(pattern):
         advice = "use at most one repetition, and do not repeat a group"
-        raise InvalidArgument("invalid filter 'name'", "the regular expression is too complex", advice)
+        raise InvalidFilterError("invalid filter 'name'", "the regular expression is too complex", advice)
     try:
         return re.compile(pattern)
     except (re.error, OverflowError) as error:
-        raise InvalidArgument("invalid filter 'name'", str(error)) from error
+        raise InvalidFilterError("invalid filter 'name'", str(error)) from error
 
 
 def _cost(pattern: str) -> int:
@@ -57,26 +69,45 @@ def _cost(pattern: str) -> int:
 
 
 class Filters:
-    """Filters in either of Docker's forms: ``{"key": ["value"]}`` or ``{"key": {"value": true}}``.
+    """The filters of one list or prune. An object must match every key, and one of the values of each.
+
+    Labels are the exception, as in Docker: an object must have all that are given.
 
     Raises:
-        InvalidArgument: The text is malformed, or has a key that is not in `known`.
+        InvalidFilterError: `known` does not allow a key or a value.
     """
 
-    def __init__(self, text: str, known: Collection[str]) -> None:
+    def __init__(self, values: Mapping[str, Sequence[str]], known: FilterKeys) -> None:
+        for key, given in values.items():
+            if key not in known:
+                advice = f"use one of {', '.join(sorted(known))}"
+                raise InvalidFilterError(f"invalid filter '{key}'", "", advice)
+            if known[key] and not set(given) <= set(known[key]):
+                raise InvalidFilterError(
+                    f"invalid filter '{key}'", "", f"use one of the values {', '.join(known[key])}"
+                )
+        self._values = {key: list(given) for key, given in values.items()}
+
+    @classmethod
+    def from_json(cls, text: str, known: FilterKeys) -> Filters:
+        """Parses either of the Docker API's forms: ``{"key": ["value"]}`` or ``{"key": {"value": true}}``."""
         try:
             document = json.loads(text or "{}") or {}
         except (ValueError, RecursionError) as error:
-            raise InvalidArgument("invalid filter", "it is not valid JSON") from error
+            raise InvalidFilterError("invalid filter", "it is not valid JSON") from error
         if not isinstance(document, dict):
-            raise InvalidArgument("invalid filter", "it is not a JSON object")
-        self._values: dict[str, list[str]] = {}
+            raise InvalidFilterError("invalid filter", "it is not a JSON object")
         for key, values in document.items():
-            if key not in known:
-                raise InvalidArgument(f"invalid filter '{key}'", "", f"use one of {', '.join(sorted(known))}")
             if not isinstance(values, list | dict) or not all(isinstance(value, str) for value in values):
-                raise InvalidArgument(f"invalid filter '{key}'", "its value is not a list of strings")
-            self._values[key] = list(values)
+                raise InvalidFilterError(f"invalid filter '{key}'", "its value is not a list of strings")
+        return cls(document, known)
+
+    def __bool__(self) -> bool:
+        return any(self._values.values())
+
+    def pop(self, key: str) -> list[str]:
+        """Returns the values of a key, and stops filtering by it."""
+        return self._values.pop(key, [])
 
     def values(self, key: str) -> list[str]:
         """Returns the values of a key, which may be none."""
@@ -91,11 +122,6 @@ class Filters:
         """Returns whether the key is unused or has the value `actual`."""
         return self.matches(key, lambda value: value == actual)
 
-    def restrict(self, key: str, *valid: str) -> None:
-        """Raises `InvalidArgument` if the key has another value than these."""
-        if not set(self.values(key)) <= set(valid):
-            raise InvalidArgument(f"invalid filter '{key}'", "", f"use one of {', '.join(valid)}")
-
     def matches_name(self, *spellings: str) -> bool:
         """Returns whether the key ``name`` is unused or one of its regular expressions matches. See `name_pattern`."""
         patterns = self._name_patterns
@@ -104,11 +130,11 @@ class Filters:
     @cached_property
     def _name_patterns(self) -> list[re.Pattern[str]]:
         if sum(map(_cost, self.values("name"))) > _MAX_PATTERN_COST:
-            raise InvalidArgument("invalid filter 'name'", "it has too many alternatives", "use simpler patterns")
+            raise InvalidFilterError("invalid filter 'name'", "it has too many alternatives", "use simpler patterns")
         return [name_pattern(value) for value in self.values("name")]
 
     def flag(self, key: str) -> bool | None:
-        """Returns a Boolean filter, or None if the key is unused. Raises `InvalidArgument` for other values."""
+        """Returns a Boolean filter, or None if the key is unused. Raises `InvalidFilterError` for other values."""
         values = {value.lower() for value in self.values(key)}
         if not values:
             return None
@@ -116,10 +142,10 @@ class Filters:
             return True
         if values <= {"false", "0"}:
             return False
-        raise InvalidArgument(f"invalid filter '{key}'", "", "use true or false")
+        raise InvalidFilterError(f"invalid filter '{key}'", "", "use true or false")
 
     def prune_filter(self) -> PruneFilter:
-        """Returns the keys ``label``, ``label!`` and ``until``. Raises `InvalidArgument` for a malformed time."""
+        """Returns the keys ``label``, ``label!`` and ``until``. Raises `InvalidFilterError` for a malformed time."""
         until_ms = min(map(_unix_ms, self.values("until")), default=None)
         return PruneFilter(labels=self.values("label"), excluded_labels=self.values("label!"), until_unix_ms=until_ms)
 
