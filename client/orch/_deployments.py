@@ -109,8 +109,8 @@ def service_version(service: Service, running: set[int]) -> ServiceVersion:
         has_old, has_new = has_new, has_old
     if has_old and has_new:
         return ServiceVersion.MIXED
-    is_held = is_waiting(service) and service.HasField("previous")
-    return ServiceVersion.OLD if has_old or is_rolled_back or is_held else ServiceVersion.NEW
+    waits_to_roll_out = is_waiting(service) and service.HasField("previous")
+    return ServiceVersion.OLD if has_old or is_rolled_back or waits_to_roll_out else ServiceVersion.NEW
 
 
 def latest_deployment(stack: Stack) -> Deployment:

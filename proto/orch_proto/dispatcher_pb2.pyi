@@ -1753,7 +1753,7 @@ class ServiceEndpoints(_message.Message):
 
     @_builtins.property
     def canary(self) -> Global___CanaryShare:
-        """Present while an update holds its canary tasks at a share of the requests."""
+        """Present while an update keeps its canary tasks at a share of the requests."""
 
     @_builtins.property
     def targets(self) -> _containers.MessageMap[_builtins.int, Global___RevisionTargets]:

@@ -138,7 +138,7 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     WAIT_REASON_STOPPED_SERVICE: _WaitReason.ValueType  # 10
     """`orch stack stop` has stopped the dependency, which may be an indirect one."""
     WAIT_REASON_START: _WaitReason.ValueType  # 11
-    """After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
+    """After `orch stack start`, the dependency is on its way. This wait blocks the stable revision too."""
     WAIT_REASON_DATA: _WaitReason.ValueType  # 5
     """Its volume is on a node that it may not use, and has to be moved."""
 
@@ -156,7 +156,7 @@ WAIT_REASON_SIDECAR_TARGET: WaitReason.ValueType  # 4
 WAIT_REASON_STOPPED_SERVICE: WaitReason.ValueType  # 10
 """`orch stack stop` has stopped the dependency, which may be an indirect one."""
 WAIT_REASON_START: WaitReason.ValueType  # 11
-"""After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
+"""After `orch stack start`, the dependency is on its way. This wait blocks the stable revision too."""
 WAIT_REASON_DATA: WaitReason.ValueType  # 5
 """Its volume is on a node that it may not use, and has to be moved."""
 Global___WaitReason: _TypeAlias = WaitReason  # noqa: Y015
@@ -249,7 +249,7 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     """The new version fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
 
 class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
-    """Why a change to a service has failed, or what holds it up."""
+    """Why a change to a service has failed, or what blocks it."""
 
 CAUSE_NONE: Cause.ValueType  # 0
 """It has worked, or only needs time."""

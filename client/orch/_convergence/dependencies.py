@@ -1,6 +1,6 @@
 """Adjusts the progress of services for their ``depends_on``. No I/O.
 
-`evaluation` looks at each service alone. A service that waits may be held up by a dependency that has stalled or awaits
+`evaluation` looks at each service alone. A service that waits may be blocked by a dependency that has stalled or awaits
 promotion, and a service that others need to complete has not converged while it runs.
 """
 
@@ -41,10 +41,10 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
             found[name] = replace(progress, status=ServiceConvergence.BLOCKED)
 
     def pass_on(status: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
-        while held := {name for name in waiting if applies(by_name[name], found)}:
-            for name in held:
+        while blocked := {name for name in waiting if applies(by_name[name], found)}:
+            for name in blocked:
                 found[name] = replace(found[name], status=status)
-            waiting.difference_update(held)  # the next pass finds the services that depend on these
+            waiting.difference_update(blocked)  # the next pass finds the services that depend on these
 
     pass_on(ServiceConvergence.BLOCKED, _has_stalled_dependency)
     pass_on(ServiceConvergence.AWAITS_PROMOTION, _requires_unpromoted_service)

@@ -106,8 +106,10 @@ class ScaleGoal(Goal):
     """Services that are to reach their replica counts. A rollout that waits or is paused does not prevent that."""
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
-        is_held = has_fallback(stored) and (is_waiting(stored) or stored.update_status.state == UPDATE_STATE_PAUSED)
-        if not is_held or is_job(stored):
+        is_paused_or_waiting = has_fallback(stored) and (
+            is_waiting(stored) or stored.update_status.state == UPDATE_STATE_PAUSED
+        )
+        if not is_paused_or_waiting or is_job(stored):
             return super()._view(stored, tasks)
         service = without_new_revision(stored)
         service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # the stored status is about the new revision

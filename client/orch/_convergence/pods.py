@@ -1,4 +1,4 @@
-"""The members of a pod wait for each other, so one that cannot start holds up the rest. No I/O."""
+"""The members of a pod wait for each other, so one that cannot start blocks the rest. No I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_model.services.pods import is_pod_release, target_chain
 from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service
 
-_HOLDS_UP: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
+_BLOCKING: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
 
 
 def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Service]:
@@ -47,7 +47,7 @@ def _needs_its_pod(service: Service, progress: ServiceProgress) -> bool:
 
 
 def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
-    """Like `apply_dependencies`, but also ends the wait for members of a pod that another member holds up."""
+    """Like `apply_dependencies`, but also ends the wait for members of a pod that another member blocks."""
     own = dict(own)
     for service in services:
         name = service.spec.annotations.name
@@ -57,16 +57,16 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
             own[name] = replace(own[name], status=ServiceConvergence.ROLLED_BACK)
     while True:
         found = {each.name: each for each in apply_dependencies(services, own)}
-        held = dict(_held_up(services, found))
-        if not held:
+        blocked = dict(_blocked_members(services, found))
+        if not blocked:
             break
-        own |= held  # These may block their dependants, which may then hold up other pods.
+        own |= blocked  # These may block their dependants, which may then block other pods.
     # The canaries are those of the pod, which one command promotes.
     sidecars = {each.spec.annotations.name for each in services if each.rolls_with_pod}
     return [replace(each, canaries=None) if each.name in sidecars else each for each in found.values()]
 
 
-def _held_up(
+def _blocked_members(
     services: Sequence[Service], found: Mapping[str, ServiceProgress]
 ) -> Iterator[tuple[str, ServiceProgress]]:
     for name, members in _awaited_members(services, found).items():
@@ -75,7 +75,7 @@ def _held_up(
         for member in members:
             other = found[member]
             is_behind_canary = other.status is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None
-            if is_behind_canary or other.status in _HOLDS_UP:
+            if is_behind_canary or other.status in _BLOCKING:
                 status = other.status if is_behind_canary else ServiceConvergence.BLOCKED
                 reason = f"waits for {other.name}, which is in its pod"
                 yield name, replace(found[name], status=status, reason=reason, failing_task="")

@@ -23,7 +23,7 @@ class ServiceConvergence(enum.Enum):
     #: Its canaries run, or it depends on a service whose canaries do. A user must promote them or roll back.
     AWAITS_PROMOTION = "awaits promotion"
     #: A dependency cannot make progress.
-    BLOCKED = "held up"
+    BLOCKED = "blocked"
     #: No node can run the missing tasks.
     UNPLACED = "unplaced"
     #: The missing tasks are on nodes that are down, and have not been replaced.
@@ -74,7 +74,7 @@ class ServiceProgress:
     crashed_task: str = ""
     #: Whether the service is scaled to zero until its next request.
     is_idle: bool = False
-    #: The number of running canaries, or None unless its update is held at them.
+    #: The number of running canaries, or None unless its update waits at them.
     canaries: int | None = None
     #: Whether it is a job with a schedule. Its runs are not counted or awaited.
     is_scheduled: bool = False

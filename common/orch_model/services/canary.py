@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def has_canary(service: Service) -> bool:
-    """Returns whether the update of a service is held at its canaries, which may have failed."""
+    """Returns whether the update of a service waits at its canaries, which may have failed."""
     return service.update_status.canary in (types.CANARY_STAGE_STARTING, types.CANARY_STAGE_WAITING)
 
 

@@ -78,8 +78,8 @@ def has_new_revision(service: Service) -> bool:
 
 def serving_specs(service: Service) -> tuple[ServiceSpec, ...]:
     """Returns the latest revision, and the stable one until a new revision has replaced it."""
-    is_held_back = has_fallback(service) and is_waiting(service) and not service.pending_delete
-    return (service.spec, service.previous.spec) if is_held_back or has_new_revision(service) else (service.spec,)
+    is_blocked = has_fallback(service) and is_waiting(service) and not service.pending_delete
+    return (service.spec, service.previous.spec) if is_blocked or has_new_revision(service) else (service.spec,)
 
 
 def endpoint_mode(service: Service) -> EndpointMode.ValueType:

@@ -1,4 +1,4 @@
-"""Finds the scheduled jobs whose runs fail, are missed or are held up."""
+"""Finds the scheduled jobs whose runs fail, are missed or are blocked."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
     status = service.job_status
     name = quote(service.spec.annotations.name)
     command = f"orch job history {name}"
-    if run := _held_up_run(snapshot, service):
+    if run := _blocked_run(snapshot, service):
         advice = f"If it hangs, replace it with `orch service restart {name}`, and give the schedule a timeout."
         return Finding("run", "skips runs", describe_run(run), advice, command, since_unix_ms=run.due_unix_ms)
     run = status.trouble if status.HasField("trouble") else _recent_trouble(snapshot, service)
@@ -43,14 +43,14 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
     )
 
 
-def _held_up_run(snapshot: Snapshot, service: Service) -> JobRun | None:
+def _blocked_run(snapshot: Snapshot, service: Service) -> JobRun | None:
     """Returns a run that was skipped a while ago for the active one, which has still not ended."""
     active = active_run(service)
     if active is None:
         return None
     for run in service.job_status.runs:
-        is_held_up = run.outcome == RUN_OUTCOME_SKIPPED and run.due_unix_ms > active.started_at_unix_ms
-        if is_held_up and snapshot.now_unix_ms >= run.due_unix_ms + defaults.STATUS_STARTING_MS:
+        is_blocked = run.outcome == RUN_OUTCOME_SKIPPED and run.due_unix_ms > active.started_at_unix_ms
+        if is_blocked and snapshot.now_unix_ms >= run.due_unix_ms + defaults.STATUS_STARTING_MS:
             return run
     return None
 

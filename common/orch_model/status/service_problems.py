@@ -1,6 +1,6 @@
 """Finds why services lack replicas. A service has one problem for each cause, however many tasks it affects.
 
-A missing replica has many possible causes, and the failure of one service holds up others. So `_Check` first evaluates
+A missing replica has many possible causes, and the failure of one service blocks others. So `_Check` first evaluates
 each service by its own tasks. The problems are then linked by `caused_by`: the paused members of a pod to the one that
 failed, and waiting services to the dependency that has a problem.
 """
@@ -94,7 +94,7 @@ def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _add_dependency_problems(checks: Sequence[_Check], found: Mapping[str, list[ClusterProblem]]) -> None:
-    """Adds a problem to each service that is held up by a dependency, along chains of any length."""
+    """Adds a problem to each service that is blocked by a dependency, along chains of any length."""
     waiting = [check for check in checks if is_waiting(check.service) and not check.service.pending_delete]
     dependants: dict[str, list[_Check]] = {}
     for check in waiting:

@@ -244,7 +244,7 @@ def _without_node(task: Task, cause: str) -> Finding:
     filters = {each.filter for each in task.refusals}
     if "quota" in filters:
         advice = "Use less, or ask an admin to raise the quota."
-        return Finding("quota", "is held back by a quota", cause, advice, "orch team ls")
+        return Finding("quota", "is blocked by a quota", cause, advice, "orch team ls")
     if "resource" in filters:
         advice = "Lower deploy.resources.reservations, run fewer replicas, or add a node."
         return Finding("placement", "has no room", cause, advice)

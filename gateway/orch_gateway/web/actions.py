@@ -72,7 +72,7 @@ async def _scale(call: Call, target: Target) -> Proposal:
 
 
 async def _update(verb: Literal["restart", "rollback", "pause", "resume"], call: Call, target: Target) -> Proposal:
-    # A pause holds back exactly what resuming would continue with.
+    # A pause blocks exactly what resuming would continue with.
     plan = await call.client.services.plan(target.name, "resume" if verb == "pause" else verb)
     return Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
 

@@ -68,7 +68,7 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
     spec.endpoint.ports.sort(key=types.PortConfig.SerializeToString)
     for config in (spec.update, spec.rollback):
         _drop_defaults(config, parallelism=defaults.UPDATE_PARALLELISM, failure_action=types.FAILURE_ACTION_PAUSE)
-    _drop_defaults(spec.rollback, order=types.UPDATE_ORDER_STOP_FIRST)  # that of an update also holds up a rebalance
+    _drop_defaults(spec.rollback, order=types.UPDATE_ORDER_STOP_FIRST)  # that of an update also blocks a rebalance
     _drop_empty_messages(spec)
     return spec
 

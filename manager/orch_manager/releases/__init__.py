@@ -1,7 +1,7 @@
 """The life of a release. docs/decisions/0097-revisions.md has the model.
 
 - `changes` takes a new spec, and `revisions` decides which revision is stable and which is new.
-- `dependencies` holds a new revision back, and `revision_choice` says which revision each slot gets meanwhile and
+- `dependencies` makes a new revision wait, and `revision_choice` says which revision each slot gets meanwhile and
   afterwards.
 - `first_batch` says when a new revision may spread.
 - `pauses`, `promotion` and `rollback` steer a rollout.

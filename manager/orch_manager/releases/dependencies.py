@@ -91,14 +91,14 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
             continue
         if service.wait.accepts_stable and _is_unproven_addition(other, service):
             continue
-        held = _held_rollout(other, service)
-        if held and dependency.required:
-            return held
+        rollout_wait = _wait_for_stalled_rollout(other, service)
+        if rollout_wait and dependency.required:
+            return rollout_wait
         if dependency.required and other.wait.reason in (WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE):
             return other.wait
         unmet = unmet_condition(dependency, other, slots)
         # An optional dependency is waited for only while it may still come up on its own.
-        may_come_up = not held and not slots.failed
+        may_come_up = not rollout_wait and not slots.failed
         if unmet and (dependency.required or may_come_up):
             return unmet
     return None
@@ -123,7 +123,7 @@ def is_stranded(service: Service, rolled_back: Service) -> bool:
     needs_it = any(each.required and each.service == name for each in service.spec.depends_on)
     if not needs_it or is_scheduled(rolled_back):
         return False
-    return is_waiting(service) and _held_rollout(rolled_back, service) is not None
+    return is_waiting(service) and _wait_for_stalled_rollout(rolled_back, service) is not None
 
 
 def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness) -> bool:
@@ -145,7 +145,7 @@ def _is_unproven_addition(other: Service, job: Service) -> bool:
     return all(each.service != other.spec.annotations.name for each in job.previous.spec.depends_on)
 
 
-def _held_rollout(other: Service, service: Service) -> Wait | None:
+def _wait_for_stalled_rollout(other: Service, service: Service) -> Wait | None:
     """Returns a wait for a dependency whose rollout goes no further on its own."""
     name = other.spec.annotations.name
     state = other.update_status.state
@@ -218,7 +218,7 @@ def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bo
 
 
 def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False) -> None:
-    """Holds back the latest revision, or a job's run, until the orchestrator has checked its dependencies."""
+    """Makes the latest revision, or a job's run, wait until the orchestrator has checked its dependencies."""
     service.ClearField("wait")
     if is_scheduled(service) and not has_fallback(service):
         if is_between_runs(service):

@@ -45,7 +45,7 @@ class Reach:
 
     #: The service's tasks, including finished ones.
     tasks: Mapping[Slot, Sequence[Task]]
-    #: While the rollout `is_held`, the slots that the new revision has. Otherwise None.
+    #: While the rollout `is_paused_or_at_canaries`, the slots that the new revision has. Otherwise None.
     new_revision_slots: set[Slot] | None
     #: Whether the stable revision can get tasks, and no replica of the new revision has passed (see `first_batch`).
     is_in_first_batch: bool
@@ -69,10 +69,10 @@ def serving_service(service: Service) -> Service:
     return without_new_revision(service) if _previous_serves(service) else service
 
 
-def is_held(service: Service) -> bool:
+def is_paused_or_at_canaries(service: Service) -> bool:
     """Returns whether a rollout has begun but must not spread, and the stable revision has the other slots."""
-    is_stopped = has_canary(service) or service.update_status.state == UPDATE_STATE_PAUSED
-    return is_stopped and shares_slots(service)
+    must_not_spread = has_canary(service) or service.update_status.state == UPDATE_STATE_PAUSED
+    return must_not_spread and shares_slots(service)
 
 
 def shares_slots(service: Service) -> bool:
@@ -81,7 +81,10 @@ def shares_slots(service: Service) -> bool:
 
 
 def new_revision_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
-    """Returns the slots of a new revision whose rollout `is_held`. `tasks` has every slot that may be chosen."""
+    """Returns the slots of a new revision whose rollout `is_paused_or_at_canaries`.
+
+    `tasks` has every slot that may be chosen.
+    """
     lost = [slot for slot in sorted(tasks) if is_lost(slot, service)]
     reached, others = [], []
     for slot in sorted(tasks.keys() - lost):
@@ -137,8 +140,8 @@ def is_recent(task: Task, service: Service) -> bool:
 
 
 def _previous_serves(service: Service) -> bool:
-    is_held_back = waits_for_data(service) or (is_waiting(service) and not is_stable(service))
-    return is_held_back and service.HasField("previous") and keeps_sidecar_target(service)
+    is_blocked = waits_for_data(service) or (is_waiting(service) and not is_stable(service))
+    return is_blocked and service.HasField("previous") and keeps_sidecar_target(service)
 
 
 def _revision_while_waiting(slot: Slot, service: Service, tasks: Sequence[Task]) -> AnyRevision | None:

@@ -205,8 +205,8 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 def only_needs_time(reader: StoreReader, service: Service) -> bool:
     """Returns whether nothing is known that would keep a service's tasks from starting."""
     is_troubled = service.evaluation.cause or service.fault
-    is_held_back = is_waiting(service) or is_stopped(service) or service.rollout_phase == objects.ROLLOUT_PHASE_PAUSED
-    if is_troubled or is_held_back:
+    is_blocked = is_waiting(service) or is_stopped(service) or service.rollout_phase == objects.ROLLOUT_PHASE_PAUSED
+    if is_troubled or is_blocked:
         return False
     # The rollout status does not say that a job, or an old task of an update, lacks a working node.
     awaited = [task for task in reader.find(Task, service_id=service.id) if task_states.should_run(task)]

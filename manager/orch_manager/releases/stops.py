@@ -11,7 +11,7 @@ from __future__ import annotations
 from orch_manager.releases.completed_work import may_complete
 from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
 from orch_manager.releases.pods import pod_obstacle, waiting_together
-from orch_manager.releases.revision_choice import is_held, shares_slots
+from orch_manager.releases.revision_choice import is_paused_or_at_canaries, shares_slots
 from orch_manager.releases.service_phases import only_needs_time
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
@@ -60,7 +60,7 @@ def as_stopped(service: Service, now_ms: int) -> Service:
 
 def _is_spreading(service: Service) -> bool:
     """Returns whether an unproven update is under way, and the stable revision could still return to a slot."""
-    if not shares_slots(service) or is_held(service) or service.rolls_with_pod:
+    if not shares_slots(service) or is_paused_or_at_canaries(service) or service.rolls_with_pod:
         return False
     if service.update_status.state != UPDATE_STATE_UPDATING or service.rollout_phase == ROLLOUT_PHASE_MONITORED:
         return False

@@ -56,7 +56,7 @@ ANALYSIS_BASELINE_MS: Final = _group.add(
     "period of the stable version's last requests", 180_000, "ms", "default", "time without requests is left out"
 )
 ANALYSIS_REPORT_PERIODS: Final = _group.add(
-    "heartbeats for which an update awaits reports of requests", 2, "count", "limit", "a silent node cannot hold it up"
+    "heartbeats for which an update awaits reports of requests", 2, "count", "limit", "a silent node cannot block it"
 )
 PROMOTION_REQUESTS: Final = _group.add(
     "fewest requests for canary.promote_after", 20, "count", "default", "an untried canary has not done well"

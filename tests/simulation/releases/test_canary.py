@@ -68,11 +68,11 @@ def phase(cluster: Cluster) -> int:
 
 @pytest.mark.parametrize("order", ["", START_FIRST])
 @pytest.mark.parametrize(
-    ("replicas", "canaries", "fields", "held"),
+    ("replicas", "canaries", "fields", "expected_tasks"),
     [(3, 1, "", {1: 2, 2: 1}), (1, 1, "", {1: 1, 2: 1}), (2, 5, "", {1: 2, 2: 2}), (3, 1, GLOBAL, {1: 2, 2: 1})],
 )
 def test_an_update_waits_for_promotion(
-    replicas: int, canaries: int, fields: str, held: dict[int, int], order: str
+    replicas: int, canaries: int, fields: str, expected_tasks: dict[int, int], order: str
 ) -> None:
     """The first deploy does not stop. A later one does, across a new leader and the same deploy again."""
 
@@ -81,18 +81,18 @@ def test_an_update_waits_for_promotion(
         async with deployed(first) as cluster:
             assert serving(cluster) == {1: replicas}
             plan = await cluster.manager.control.stacks.plan(ApplyStackRequest(spec=second))
-            assert plan.placements[0].placed == held[2]
+            assert plan.placements[0].placed == expected_tasks[2]
             assert "the update stops at its canary" in format_plan("shop", plan)[-1]
             await cluster.deploy(second)
             tasks = cluster.running()
             await cluster.stop()
             await cluster.start()
             await cluster.deploy(second)
-            assert (serving(cluster), cluster.running()) == (held, tasks)
+            assert (serving(cluster), cluster.running()) == (expected_tasks, tasks)
             assert phase(cluster) == objects.ROLLOUT_PHASE_CANARY
             await request(cluster, promote=True)
             assert (serving(cluster), phase(cluster)) == ({2: replicas}, objects.ROLLOUT_PHASE_SUCCEEDED)
-            assert len(tasks.keys() & cluster.running().keys()) == held[2], "the canaries stay"
+            assert len(tasks.keys() & cluster.running().keys()) == expected_tasks[2], "the canaries stay"
             with pytest.raises(FailedPrecondition, match="no canary"):
                 await request(cluster, promote=True)
             await request(cluster, restart=True)
@@ -173,20 +173,20 @@ def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
 
     async def scenario() -> None:
         async with deployed(release(1, replicas, ROLL_BACK), release(2, replicas, ROLL_BACK)) as cluster:
-            held = serving(cluster)
+            expected_tasks = serving(cluster)
             host_of(cluster, 1).end_programs(task_states.FAILED)
             await asyncio.sleep(10)
-            assert serving(cluster) == held
+            assert serving(cluster) == expected_tasks
             for number in (1, 2):
                 (agent := host_of(cluster, number)).connected = False
                 await asyncio.sleep(40)
-                assert serving(cluster) == held
+                assert serving(cluster) == expected_tasks
                 assert agent.node_id not in {task.node_id for task in live(cluster)}
                 agent.connected = True
                 await asyncio.sleep(10)
             nodes = client(cluster).nodes
             drain = await nodes.wait_drained((await nodes.drain(host_of(cluster, 1).node_id)).value)
-            assert (drain.outcome, serving(cluster)) == (orch.Outcome.CONVERGED, held)
+            assert (drain.outcome, serving(cluster)) == (orch.Outcome.CONVERGED, expected_tasks)
 
     run(scenario())
 
@@ -201,13 +201,16 @@ def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
         async with deployed(first) as cluster:
             cluster.behaviour.broken_env = "V=2"
             await cluster.deploy(second)
-            held = serving(cluster)[1]
+            expected_tasks = serving(cluster)[1]
             host_of(cluster, 1).connected = False
             await asyncio.sleep(40)
-            assert (cluster.web.update_status.state, serving(cluster)) == (types.UPDATE_STATE_PAUSED, {1: held})
+            assert (cluster.web.update_status.state, serving(cluster)) == (
+                types.UPDATE_STATE_PAUSED,
+                {1: expected_tasks},
+            )
             await cluster.scale("shop_web", replicas + 2)
             await asyncio.sleep(10)
-            assert serving(cluster) == {1: held + 2}
+            assert serving(cluster) == {1: expected_tasks + 2}
 
     run(scenario())
 
@@ -478,11 +481,11 @@ def test_stable_tasks_are_replaced_on_their_own_networks(*, joins: bool) -> None
         specs = [release(number, 1, ROUTE) for number in (1, 2)]
         specs[not joins].services[0].task.ClearField("networks")
         async with deployed(*specs) as cluster:
-            held = serving(cluster)
+            expected_tasks = serving(cluster)
             host_of(cluster, 1).end_programs(task_states.FAILED)
             await asyncio.sleep(20)
-            assert serving(cluster) == held
+            assert serving(cluster) == expected_tasks
             ends = [e for on in describe(cluster.store, cluster.web).networks for e in on.endpoints if e.takes_requests]
-            assert len(ends) == sum(held.values())
+            assert len(ends) == sum(expected_tasks.values())
 
     run(scenario())

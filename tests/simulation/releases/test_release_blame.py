@@ -1,4 +1,4 @@
-"""A failed release is put down to the service that has failed, not to those that it holds up."""
+"""A failed release is put down to the service that has failed, not to those that it blocks."""
 
 import asyncio
 
@@ -64,7 +64,7 @@ def test_a_paused_pod_has_one_cause(broken: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["app", "web"])
-def test_a_failed_migration_holds_up_only_the_update(name: str) -> None:
+def test_a_failed_migration_blocks_only_the_update(name: str) -> None:
     async def scenario() -> None:
         async with deployed(stack(service(name, 1))) as cluster:
             await asyncio.sleep(6)

@@ -52,13 +52,13 @@ def test_start_first_on_a_volume_is_warned_of_once() -> None:
 
 @pytest.mark.parametrize("pod", [False, True])
 @pytest.mark.parametrize(
-    "hold",
+    "pause",
     [(Deploy(migration="fails"),), (Deploy(hurry=True), Pause()), (Deploy("crashes"),)],
     ids=["waits", "paused", "failed"],
 )
-def test_scaling_succeeds_while_a_rollout_is_held(hold: tuple[Operation, ...], *, pod: bool) -> None:
+def test_scaling_succeeds_while_a_rollout_is_paused(pause: tuple[Operation, ...], *, pod: bool) -> None:
     """The command waits for the replicas, not for the new revision."""
-    story = play(Shape(replicas=3, migration="job", pod=pod), Deploy(), *hold, Scale(5))
+    story = play(Shape(replicas=3, migration="job", pod=pod), Deploy(), *pause, Scale(5))
     assert story.last.result.status == "done"
 
 
@@ -76,7 +76,7 @@ def test_scaling_does_not_count_an_additional_canary() -> None:
 
 @pytest.mark.parametrize("order", ["start-first", "stop-first"])
 @pytest.mark.parametrize("event", [LoseNode(1), Drain(1)], ids=str)
-def test_a_node_that_goes_during_an_update_does_not_hold_it_up(event: Operation, order: str) -> None:
+def test_a_node_that_goes_during_an_update_does_not_block_it(event: Operation, order: str) -> None:
     """No other node has room for its replica."""
     shape = Shape(replicas=3, one_per_node=True, order=order)
     story = play(shape, Deploy(), Deploy(hurry=True), Wait(1, hurry=True), event)

@@ -1,4 +1,4 @@
-"""What holds an update back, and what must not."""
+"""What blocks an update, and what must not."""
 
 from __future__ import annotations
 

@@ -200,7 +200,7 @@ def test_a_clock_that_was_days_ahead_does_not_silence_a_schedule() -> None:
 
 
 def test_a_queued_due_time_runs_once() -> None:
-    """While a run is held up, the first due time waits for it, and the later ones are reported."""
+    """While a run is blocked, the first due time waits for it, and the later ones are reported."""
 
     async def main() -> None:
         loops = Calendar("2027-06-01T12:00Z")

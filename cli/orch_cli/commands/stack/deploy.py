@@ -273,8 +273,8 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
     stack = deployment.name
     what = f"the stack {stack} has not converged"
     advice = f"`orch status {stack}` shows what is wrong, and `orch stack ps {stack} --no-trunc` every task"
-    is_only_held_up = {service.status for service in progress.unconverged} == {orch.ServiceConvergence.BLOCKED}
-    if is_only_held_up and any(service.is_stopped for service in progress.services):
+    is_only_blocked = {service.status for service in progress.unconverged} == {orch.ServiceConvergence.BLOCKED}
+    if is_only_blocked and any(service.is_stopped for service in progress.services):
         advice = f"the deploy continues after `orch stack start {stack}`"
     elif progress.outcome is orch.Outcome.TIMED_OUT:
         what += f" within {timeout_s:g} s"

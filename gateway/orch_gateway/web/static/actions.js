@@ -111,8 +111,8 @@ function Preview({ action, name, plan }) {
     return html`<${Plan} plan=${{ ...plan, changes: [] }} /><p>A run starts now, and replaces any in progress.</p>`;
   }
   if (action === "pause") {
-    const held = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
-    return html`<p>Replacements that have begun continue. ${held} will keep the old version until you resume.</p>`;
+    const remaining = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
+    return html`<p>Replacements that have begun continue. ${remaining} will keep the old version until you resume.</p>`;
   }
   return html`<${Plan} plan=${plan} ifEmpty=${ifEmpty} />${note && html`<p class="dim">${note}</p>`}`;
 }

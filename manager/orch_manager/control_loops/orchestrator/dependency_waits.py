@@ -73,7 +73,7 @@ class DependencyWaits:
         self._readiness.pop(service_id, None)
         self._near_data.discard(service_id)
 
-    def hold_for_data(self, transaction: Transaction, service: Service) -> None:
+    def block_for_data(self, transaction: Transaction, service: Service) -> None:
         """Makes a rollout wait if it would take tasks away from their data, however it has begun."""
         if is_waiting(service) or service.update_status.state not in ROLLING or service.id in self._near_data:
             return

@@ -28,7 +28,7 @@ from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.releases.first_batch import monitored_until_ms
-from orch_manager.releases.revision_choice import is_held
+from orch_manager.releases.revision_choice import is_paused_or_at_canaries
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import JobSlot, SlotState, current_run
@@ -202,10 +202,10 @@ class Focus:
         if _may_have_surplus(narrowed, live):
             return False  # the choice of the tasks to stop compares all slots
         if has_canary(service):
-            # The queued slots run the stable revision, and need no decision only while the rollout is held. If they
-            # outnumber the canaries, those just take over some slots. Otherwise the canaries may run in addition, and
-            # `stable_version.split` needs all tasks to reconcile the two revisions apart.
-            return is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
+            # The queued slots run the stable revision, and need no decision only while the rollout is paused or at its
+            # canaries. If they outnumber the canaries, those just take over some slots. Otherwise the canaries may run
+            # in addition, and `stable_version.split` needs all tasks to reconcile the two revisions apart.
+            return is_paused_or_at_canaries(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
             return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
         return self._is_enough_outside_update(service, live)
@@ -260,7 +260,7 @@ def _group_of_task(task: Task, history: Sequence[Task], context: ServiceContext,
     """Returns the group of a slot whose only live task can rest."""
     service = context.service
     if has_canary(service) or service.update_status.state in PAUSED:
-        return _group_while_held(task, context)
+        return _group_while_paused(task, context)
     if service.update_status.state in ROLLING:
         return _group_while_rolling(task, history, context, has_done=has_done)
     if not belongs_to(task, service):
@@ -270,7 +270,7 @@ def _group_of_task(task: Task, history: Sequence[Task], context: ServiceContext,
     return _Group.CHANGED if task.restart_count else _Group.QUEUED  # the evaluation must see each crash
 
 
-def _group_while_held(task: Task, context: ServiceContext) -> _Group:
+def _group_while_paused(task: Task, context: ServiceContext) -> _Group:
     service = context.service
     if not task_states.is_serving(task) or _is_in_delay(task, context):
         return _Group.CHANGED

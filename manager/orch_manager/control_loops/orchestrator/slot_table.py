@@ -6,7 +6,7 @@ A slot is the place of one replica: a number, or the node of a global service. I
 - *outdated* if a rollout has to replace or resize it;
 - *deferred* if it must leave its node, but serves until another task can (`handover`).
 
-A rollout is *held* at its canaries and in a pause. The slots are then divided between the new revision and the stable
+While a rollout is paused or waits at its canaries, the slots are divided between the new revision and the stable
 revision, and a task is outdated only if it differs from the revision of its own slot.
 """
 
@@ -26,7 +26,7 @@ from orch_manager.control_loops.scheduler.filters import Requirements, meets_pla
 from orch_manager.releases.first_batch import FirstBatch
 from orch_manager.releases.revision_choice import (
     Reach,
-    is_held,
+    is_paused_or_at_canaries,
     new_revision_slots,
     revision_for,
     serving_service,
@@ -67,9 +67,9 @@ class Slots:
             self.all.setdefault(slot, []).append(task)
             if task_states.should_run(task):
                 self.live.setdefault(slot, []).append(task)
-        #: While the rollout is held, the slots that the new revision has. Otherwise None.
+        #: While the rollout is paused or at its canaries, the slots that the new revision has. Otherwise None.
         self.new_revision_slots: set[Slot] | None = None
-        if is_held(context.service):
+        if is_paused_or_at_canaries(context.service):
             self.new_revision_slots = self._choose_new_revision_slots()
 
     def _choose_new_revision_slots(self) -> set[Slot]:
@@ -118,7 +118,7 @@ class Slots:
         return FirstBatch(self.service, tasks, self.context.sidecar_tasks, self.context.heartbeats)
 
     def is_stable(self, slot: Slot) -> bool:
-        """Returns whether a held rollout leaves a slot to the stable revision."""
+        """Returns whether a rollout that is paused or at its canaries leaves a slot to the stable revision."""
         return self.new_revision_slots is not None and self.revision_for(slot) is not self.service
 
     def version_of(self, slot: Slot) -> int:
@@ -173,7 +173,7 @@ class Slots:
         return handover.evictions_to_defer(self.context, self.all)
 
     def is_replaceable(self, task: Task) -> bool:
-        """Returns whether a live task only holds its slot until a newer one takes over."""
+        """Returns whether a live task only keeps its slot until a newer one takes over."""
         return task.id in self.deferred or self.is_outdated(task)
 
     def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:

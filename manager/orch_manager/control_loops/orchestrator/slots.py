@@ -12,7 +12,7 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
   the service's grace period.
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
 - Scaling down first removes tasks that are not running, then tasks on the most crowded nodes.
-- `releases.revision_choice.revision_for` decides which revision a new task gets, and may hold it back.
+- `releases.revision_choice.revision_for` decides which revision a new task gets, and may make the task wait.
 - A global service has one slot per eligible node. Its tasks never move: they stop when the node becomes ineligible and
   are recreated when it qualifies again.
 """

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.releases.first_batch import FirstBatch
-from orch_manager.releases.revision_choice import is_held, is_lost, is_recent, shares_slots
+from orch_manager.releases.revision_choice import is_lost, is_paused_or_at_canaries, is_recent, shares_slots
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
@@ -29,7 +29,7 @@ def changes_nodes(service: Service) -> bool:
 def has_additional_canaries(service: Service, replicas: int) -> bool:
     """Returns whether the stable revision keeps all its slots, and the canaries run beside it."""
     _, are_additional = canary_count(service, replicas)
-    return has_canary(service) and is_held(service) and are_additional
+    return has_canary(service) and is_paused_or_at_canaries(service) and are_additional
 
 
 def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None, ServiceContext]:
@@ -40,7 +40,7 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
         old = [task for task in context.tasks if task.spec_version == stable.spec_version]
         new = [task for task in context.tasks if task.spec_version != stable.spec_version and is_recent(task, service)]
         return replace(context, service=stable, tasks=old), replace(context, tasks=new)
-    if changes_nodes(service) and (is_held(service) or not _has_passed(context)):
+    if changes_nodes(service) and (is_paused_or_at_canaries(service) or not _has_passed(context)):
         constraints = constraints_of(service.spec.task)
         nodes = {
             key: node

@@ -133,9 +133,9 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
         pod.append(task)
         members[name] = task
         waits = is_waiting(sidecar) and task.spec.pod_version == sidecar.spec.task.pod_version
-        is_held = sidecar.pending_delete or waits or sidecar.fault or sidecar_target(task.spec) not in live
+        is_blocked = sidecar.pending_delete or waits or sidecar.fault or sidecar_target(task.spec) not in live
         lags_behind = main.id in pending and task.id not in pending
-        if lags_behind and not is_held:  # one that is held back joins the pod later
+        if lags_behind and not is_blocked:  # a blocked sidecar joins the pod later
             missing = name
     return pod, missing
 

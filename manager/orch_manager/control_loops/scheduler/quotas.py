@@ -1,4 +1,4 @@
-"""Holds back tasks that would exceed a quota.
+"""Blocks tasks that would exceed a quota.
 
 Checking requests is not enough: global services grow with the cluster, rollbacks happen automatically, and old tasks
 keep running while an update is paused or while they stop.

@@ -32,7 +32,7 @@ services:
 
 
 def test_a_deploy_waits_for_jobs_and_reports_their_failure(trio: Playground) -> None:
-    """Jobs get their resources and complete before the deploy ends; a failed one holds up its dependents."""
+    """Jobs get their resources and complete before the deploy ends; a failed one blocks its dependents."""
     try:
         trio.deploy("batch", STACK.replace("CODE", "0"))
         listed = trio.orch("stack", "services", "batch").stdout

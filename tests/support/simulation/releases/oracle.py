@@ -225,7 +225,7 @@ def success_means_done(story: Story) -> Iterator[str]:
 
 
 def goes_as_far_as_asked(story: Story) -> Iterator[str]:
-    """A good release reaches every task, except that a canary or a manual pause holds it back."""
+    """A good release reaches every task, except that a canary or a manual pause blocks it."""
     step, now = story.last, story.now
     is_unhindered = len(story.recent) == 1 and not (story.may_be_down or step.result.restored or story.shape.canary)
     if step.did(ops.Deploy) and step.file.is_good and is_unhindered and not story.runs(step.file):

@@ -282,7 +282,7 @@ def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
         Service(evaluation={"cause": objects.CAUSE_CRASH_LOOP}),
     ],
 )
-def test_a_service_that_is_held_back_or_failing_is_not_expected_to_start(change: Service) -> None:
+def test_a_service_that_is_blocked_or_failing_is_not_expected_to_start(change: Service) -> None:
     """Otherwise a deploy would keep excusing the crashes of other services while it waits for this one."""
     db = service("db")
     assert only_needs_time(state_of(db), db)

@@ -244,7 +244,7 @@ def test_a_rollback_names_the_error_rate_that_caused_it() -> None:
     assert "40 of 50" in only(snapshot).cause
 
 
-def test_a_scheduled_job_is_reported_if_a_run_fails_or_holds_up_the_next() -> None:
+def test_a_scheduled_job_is_reported_if_a_run_fails_or_blocks_the_next() -> None:
     """A run that only just overlaps the next one is tolerated."""
     job = Service(id="s", spec={"annotations": {"name": "dump"}, "schedule": {"cron": "@hourly"}})
     job.spec.mode.replicated_job.total_completions = 1
