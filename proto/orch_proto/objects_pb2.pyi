@@ -1275,7 +1275,7 @@ class Service(_message.Message):
     STABLE_REVISION_FIELD_NUMBER: _builtins.int
     PREVIOUS_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
-    ENTRANCES_FIELD_NUMBER: _builtins.int
+    ROUTES_AND_PORTS_FIELD_NUMBER: _builtins.int
     UPDATE_STATUS_FIELD_NUMBER: _builtins.int
     JOB_STATUS_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
@@ -1355,7 +1355,7 @@ class Service(_message.Message):
     @_builtins.property
     def endpoint(self) -> _types_pb2.Endpoint: ...
     @_builtins.property
-    def entrances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Entrance]:
+    def routes_and_ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteOrPort]:
         """Where the routes and published ports that it serves differ from those in `spec`. Empty outside a release."""
 
     @_builtins.property
@@ -1405,7 +1405,7 @@ class Service(_message.Message):
         stable_revision: _builtins.int | None = ...,
         previous: Global___Revision | None = ...,
         endpoint: _types_pb2.Endpoint | None = ...,
-        entrances: _abc.Iterable[Global___Entrance] | None = ...,
+        routes_and_ports: _abc.Iterable[Global___RouteOrPort] | None = ...,
         update_status: _types_pb2.UpdateStatus | None = ...,
         job_status: Global___JobStatus | None = ...,
         pending_delete: _builtins.bool = ...,
@@ -1435,7 +1435,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "evaluation", b"evaluation", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1501,7 +1501,7 @@ class HostAccessRules(_message.Message):
 Global___HostAccessRules: _TypeAlias = HostAccessRules  # noqa: Y015
 
 @_typing.final
-class Entrance(_message.Message):
+class RouteOrPort(_message.Message):
     """A route or published port that a service keeps for its previous revision, or holds together with another service."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1536,7 +1536,7 @@ class Entrance(_message.Message):
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-Global___Entrance: _TypeAlias = Entrance  # noqa: Y015
+Global___RouteOrPort: _TypeAlias = RouteOrPort  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):

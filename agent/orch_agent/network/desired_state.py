@@ -11,7 +11,7 @@ from itertools import islice
 from orch_agent.assignments import EndpointRow
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
-from orch_model.ingress.entrances import port_name
+from orch_model.ingress.routes_and_ports import port_name
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
 from orch_model.templates.placeholders import docker_id, full_hostname, short_id
 from orch_network import limits, protocol
@@ -192,7 +192,7 @@ def service_on_network(
                 protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
             )
     has_ingress_ports = service.has_standby_ports or any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
-    is_entrance = has_ingress_ports and attachment.network_id == service.ingress_network_id
+    carries_published_ports = has_ingress_ports and attachment.network_id == service.ingress_network_id
     return protocol.Service(
         id=service.service_id,
         name=service.name if is_name(service.name) else service.service_id,  # a container's name may be too long
@@ -205,7 +205,7 @@ def service_on_network(
         starting=tuple(starting),
         remotes=tuple(remotes),
         avoided=tuple(avoided),
-        meshed=spans and (is_entrance or attachment.carries_routes),
+        meshed=spans and (carries_published_ports or attachment.carries_routes),
         ports=tuple(
             protocol.NamedPort(port.name, PROTOCOLS[port.protocol], port.target_port)
             for port in service.ports
@@ -274,10 +274,10 @@ def published_ports(
     return ports
 
 
-def target_port(service: dispatcher.ServiceEndpoints, version: int, entrance: str, usual: int) -> int:
+def target_port(service: dispatcher.ServiceEndpoints, version: int, route_or_port: str, usual: int) -> int:
     """Returns the port at which the tasks of a version answer a route or published port, or 0 if they cannot."""
     if version in service.targets:
-        return service.targets[version].ports.get(entrance, usual)
+        return service.targets[version].ports.get(route_or_port, usual)
     return usual
 
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress, without_tasks
 from orch_model.enums import enum_word
-from orch_model.ingress.entrances import numbered_ports, port_name, served_ports
+from orch_model.ingress.routes_and_ports import numbered_ports, port_name, served_ports
 from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import awaits_promotion, canary_count, has_canary

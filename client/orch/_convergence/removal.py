@@ -12,7 +12,7 @@ from orch._connection.notices import Notice
 from orch._convergence.wait import NotConvergedError, Outcome, Progress, last_progress
 from orch._objects import Objects, as_filters
 from orch._watched_copy import WatchedCopy
-from orch_model.ingress.entrances import held_ports
+from orch_model.ingress.routes_and_ports import held_ports
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.published_ports import ClusterPorts
 from orch_proto import defaults

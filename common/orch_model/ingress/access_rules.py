@@ -6,7 +6,7 @@ import hashlib
 from copy import deepcopy
 from typing import Final
 
-from orch_model.ingress.entrances import served_routes
+from orch_model.ingress.routes_and_ports import served_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.dispatcher_pb2 import AssignedAccessRules

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from orch_model.ingress.access_rules import assigned_routes
-from orch_model.ingress.entrances import held_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
+from orch_model.ingress.routes_and_ports import held_routes
 from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service

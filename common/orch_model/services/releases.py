@@ -34,7 +34,7 @@ RECORD_FIELDS: Final = (
     "stable_revision",
     "previous",
     "has_completed",
-    "entrances",
+    "routes_and_ports",
     "certificates",
     "failing_routes",
 )

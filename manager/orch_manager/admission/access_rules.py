@@ -29,9 +29,9 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.access_rules import REBIND_ADVICE, login_host, may_decide_for, owner_key, owner_name, owner_team
-from orch_model.ingress.entrances import held_routes
 from orch_model.ingress.logins import LoginTargets, hides_sign_in, why_not_asked
 from orch_model.ingress.passwords import parse_passwords
+from orch_model.ingress.routes_and_ports import held_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto import defaults

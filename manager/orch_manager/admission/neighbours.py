@@ -16,7 +16,7 @@ from orch_model.access.permissions import directories_of
 from orch_model.access.privileges import paths_overlap
 from orch_model.access.risks import source_directory
 from orch_model.images.image_mounts import all_images
-from orch_model.ingress.entrances import held_ports, numbered_ports
+from orch_model.ingress.routes_and_ports import held_ports, numbered_ports
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import mention

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.entrances import held_ports
+from orch_model.ingress.routes_and_ports import held_ports
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_model.network.ingress import INGRESS_NAME

@@ -10,7 +10,7 @@ from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container, taken_ports
 from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.ingress.entrances import held_routes, port_name, ports_among
+from orch_model.ingress.routes_and_ports import held_routes, port_name, ports_among
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
 from orch_model.services.modes import mention
@@ -105,7 +105,7 @@ def _port_conflict(what: str, subject: str, port: PortConfig, owner: Service) ->
     advice = f"publish another port, or remove {owner.spec.annotations.name} first"
     if owner.pending_delete:
         why += " (which is being removed)"
-    elif host_port_of(port) in map(host_port_of, ports_among(owner.entrances)):
+    elif host_port_of(port) in map(host_port_of, ports_among(owner.routes_and_ports)):
         why += " until its release has ended"
         advice = "publish another port, or wait for that release"
     return FailedPrecondition(what, why, advice)

@@ -19,7 +19,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.entrances import ports_among, routes_among
+from orch_model.ingress.routes_and_ports import ports_among, routes_among
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import mention
@@ -31,12 +31,12 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition
 
 
-def _with_kept_entrances(service: Service) -> ServiceSpec:
-    if not service.entrances:
+def _with_kept_routes_and_ports(service: Service) -> ServiceSpec:
+    if not service.routes_and_ports:
         return service.spec
     spec = copy_spec(service.spec)
-    spec.endpoint.routes.extend(routes_among(service.entrances))
-    spec.endpoint.ports.extend(ports_among(service.entrances))
+    spec.endpoint.routes.extend(routes_among(service.routes_and_ports))
+    spec.endpoint.ports.extend(ports_among(service.routes_and_ports))
     return spec
 
 
@@ -58,7 +58,11 @@ def check_route_nodes(
     stored = {item.spec.annotations.name: item for item in reader.all(Service) if not item.pending_delete}
     after = [
         *specs.values(),
-        *(_with_kept_entrances(item) for name, item in stored.items() if name not in specs and name not in pruned),
+        *(
+            _with_kept_routes_and_ports(item)
+            for name, item in stored.items()
+            if name not in specs and name not in pruned
+        ),
     ]
     if not any(spec.endpoint.routes for spec in after):
         return []

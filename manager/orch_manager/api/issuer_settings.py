@@ -16,7 +16,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
-from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.routes_and_ports import held_routes
 from orch_model.ingress.syntax import CHALLENGE_PREFIX, is_local_host, is_valid_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.control_pb2 import DnsZoneSummary, RemoveDnsZoneRequest, SetDnsZoneRequest, SetExternalAccountRequest

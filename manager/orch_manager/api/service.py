@@ -43,7 +43,7 @@ from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
 from orch_manager.teams.calls import list_teams, remove_team, set_team
-from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.routes_and_ports import held_routes
 from orch_model.services.modes import is_standalone
 from orch_proto import backups_pb2
 from orch_proto import control_pb2 as control

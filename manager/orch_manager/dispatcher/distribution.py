@@ -21,7 +21,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
-from orch_model.ingress.entrances import standby_ports
+from orch_model.ingress.routes_and_ports import standby_ports
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.dispatcher_pb2 import ManagerMessage
 from orch_proto.objects_pb2 import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.entrances import holds_route_to_tasks
+from orch_model.ingress.routes_and_ports import holds_route_to_tasks
 from orch_model.network.primary import primary_network
 from orch_proto.objects_pb2 import Network, Service
 

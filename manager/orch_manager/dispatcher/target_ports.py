@@ -1,7 +1,8 @@
 """Finds the port and protocol with which the tasks of each revision answer a service's routes and published ports.
 
-During a release, tasks of several revisions run side by side, and each may listen on other ports. An entrance leads to
-the revisions that declare it. While none of those serves, it leads to the others that are known to listen on its port.
+During a release, tasks of several revisions run side by side, and each may listen on other ports. A route or port leads
+to the revisions that declare it. While none of those serves, it leads to the others that are known to listen on its
+port.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import NamedTuple
 
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.entrances import numbered_ports, port_name, ports_among, routes_among
+from orch_model.ingress.routes_and_ports import numbered_ports, port_name, ports_among, routes_among
 from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_job, is_standalone
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
@@ -26,7 +27,7 @@ class _Target(NamedTuple):
     port: int
 
 
-#: By the name of the entrance.
+#: By the name of the route or port.
 _Targets = dict[str, _Target]
 
 
@@ -34,7 +35,7 @@ def add_targets(
     reader: StoreReader, service: Service, header: ServiceEndpoints, versions: set[int], serving: Collection[int]
 ) -> None:
     """Fills in `header.targets`, given the versions of the service's tasks, and of those that get traffic."""
-    is_uniform = versions <= {service.spec_version} and not service.entrances
+    is_uniform = versions <= {service.spec_version} and not service.routes_and_ports
     if is_uniform or is_job(service) or is_standalone(service):
         return
     usual = _targets(header.routes, header.ports)
@@ -44,13 +45,13 @@ def add_targets(
     own = {version: _targets(spec.routes, numbered_ports(service, spec.ports)) for version, spec in specs.items()}
     exclusive = {name for version in serving for name in own[version]}
     exclusive.update(port_name(port) for port in header.ports if port.mode == PUBLISH_MODE_HOST)
-    given = [each for each in service.entrances if each.is_given]
-    # A giver may have no task left that declares the entrance, and nothing else could answer.
+    given = [each for each in service.routes_and_ports if each.is_given]
+    # A giver may have no task left that declares the route or port, and nothing else could answer.
     last_resort = _targets(routes_among(given), ports_among(given))
     for version, spec in specs.items():
         guessed = last_resort | _by_analogy(usual, own[version])
         found = {name: target for name, target in guessed.items() if name not in exclusive} | own[version]
-        # Nodes get only the differences. Port 0 keeps an entrance away from this version.
+        # Nodes get only the differences. Port 0 keeps a route or port away from this version.
         differing = (name for name in usual if found.get(name) != usual[name])
         ports = {name: found[name].port if name in found else 0 for name in differing}
         protocols = _other_protocols(header.routes, spec, found)
@@ -66,7 +67,7 @@ def _targets(routes: Iterable[Route], ports: Iterable[PortConfig]) -> _Targets:
 
 
 def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:
-    """Returns a revision's targets for entrances that it lacks. Each follows the others that have its port."""
+    """Returns a revision's targets for routes and ports that it lacks. Each follows the others that have its port."""
     known = {target: target for target in own.values()} | {usual[name]: own[name] for name in own if name in usual}
     return {name: known[target] for name, target in usual.items() if target in known}
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from orch_manager.releases.completed_work import runs_once
 from orch_manager.releases.dependencies import start_waiting
-from orch_manager.releases.entrances import keep_entrances
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.promotion import with_canary_promoted
 from orch_manager.releases.revisions import revise
+from orch_manager.releases.routes_and_ports import keep_routes_and_ports
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import note_last_route
 from orch_manager.store.schema import copy_of
@@ -49,7 +49,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
 
     _set_spec_version(edited, service)
     edited = _with_rollout(edited, service, now_ms, is_rollback=is_rollback)
-    keep_entrances(edited, service)
+    keep_routes_and_ports(edited, service)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     replaces_tasks = effects.replaces_tasks(service.spec, spec)
     if replaces_tasks or not effects.is_same_task_spec(service.spec, spec):

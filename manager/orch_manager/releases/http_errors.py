@@ -21,7 +21,7 @@ from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.entrances import served_routes
+from orch_model.ingress.routes_and_ports import served_routes
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_new_revision
@@ -233,7 +233,7 @@ class ErrorRateAnalyzer:
         """Lets a successor succeed once it has had its routes for the monitor period. Returns when to try again."""
         count = self._counts[service.id]
         now_ms = transaction.now_unix_ms
-        is_standing_by = any(each.is_standby for each in service.entrances)
+        is_standing_by = any(each.is_standby for each in service.routes_and_ports)
         # If the giver has stopped first, the routes pass before any task can answer.
         if is_standing_by or (comparison.baseline() is not None and _lacks_serving_task(transaction, service)):
             count.passed_ms = 0

@@ -36,8 +36,8 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_model.access.teams import first_word
 from orch_model.cluster_settings import ACME_OFF
-from orch_model.ingress.entrances import held_routes
 from orch_model.ingress.listing import certificate_ids
+from orch_model.ingress.routes_and_ports import held_routes
 from orch_model.ingress.syntax import is_local_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (

@@ -25,8 +25,8 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
-from orch_manager.releases.entrances import EntranceMover
 from orch_manager.releases.http_errors import ErrorRateAnalyzer
+from orch_manager.releases.routes_and_ports import RouteAndPortMover
 from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.store.store import Store
 from orch_rpc.errors import Internal
@@ -41,6 +41,7 @@ LeaderService = Callable[[], Coroutine[Any, Any, None]]
 #: The values of the metric label ``stage`` for control loops that have been renamed since 0.2.0.
 _STAGE_LABELS = {
     "error rate analyzer": "request judge",
+    "route and port mover": "entrance mover",
     "route health checker": "route judge",
     "stack phase recorder": "stack outcome recorder",
 }
@@ -133,7 +134,7 @@ class LeaderServices:
                 awaits_reports=requests.awaits_reports,
                 silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),
-            EntranceMover(leader_for_ms),
+            RouteAndPortMover(leader_for_ms),
             RouteHealthChecker(
                 self._registry.traffic.results, examiner.submit, self._clock, lambda: self._registry.liveness.period_ms
             ),

@@ -10,7 +10,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.devices import claim
-from orch_model.ingress.entrances import held_ports, ports_among
+from orch_model.ingress.routes_and_ports import held_ports, ports_among
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -58,7 +58,7 @@ def taken_ports(
 
 
 def _ports_given_up(service: Service, replaced: Collection[str]) -> set[HostPort]:
-    kept = set(map(host_port_of, ports_among(service.entrances)))
+    kept = set(map(host_port_of, ports_among(service.routes_and_ports)))
     declared = set(map(host_port_of, service.spec.endpoint.ports))
     if service.is_retiring or service.spec.annotations.name in replaced:
         return kept | declared

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import starts_with_team
 from orch_model.ingress.access_rules import with_wildcard_served_hosts
-from orch_model.ingress.entrances import held_routes, routes_among
 from orch_model.ingress.route_secrets import route_secrets
+from orch_model.ingress.routes_and_ports import held_routes, routes_among
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack
@@ -72,9 +72,11 @@ def access_rules_as_routes(service: Service) -> list[Route]:
 
 def kept_secret_ids(service: Service) -> set[str]:
     """Returns the IDs of the secrets that a service needs besides its specs: for kept routes, and for access rules."""
-    if not service.entrances and not service.protected_hosts:
+    if not service.routes_and_ports and not service.protected_hosts:
         return set()
-    return {use.id for use in route_secrets([*routes_among(service.entrances), *access_rules_as_routes(service)])}
+    return {
+        use.id for use in route_secrets([*routes_among(service.routes_and_ports), *access_rules_as_routes(service)])
+    }
 
 
 def missing_references(reader: StoreReader, service: ServiceSpec) -> list[str]:

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.ingress.entrances import holds_route_to_tasks, routes_among
 from orch_model.ingress.nodes import is_ingress_node
+from orch_model.ingress.routes_and_ports import holds_route_to_tasks, routes_among
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
 from orch_model.services.modes import routes_to_tasks
 from orch_proto.objects_pb2 import Node, Service, Stack
@@ -76,7 +76,7 @@ class Claims:
                 continue
             for route in service.spec.endpoint.routes:
                 self.add(Claim(route_owner(reader, service), name, route, is_leaving=service.is_retiring))
-            for route in routes_among(service.entrances):
+            for route in routes_among(service.routes_and_ports):
                 self.add(Claim(route_owner(reader, service), name, route, is_leaving=True))
 
     def __iter__(self) -> Iterator[Claim]:

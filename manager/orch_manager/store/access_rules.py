@@ -23,8 +23,8 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.access_rules import may_decide_for, owner_key
-from orch_model.ingress.entrances import held_routes, served_routes
 from orch_model.ingress.logins import LoginTargets
+from orch_model.ingress.routes_and_ports import held_routes, served_routes
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostAccessRules, Service

@@ -11,7 +11,7 @@ from copy import deepcopy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.routes_and_ports import held_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_proto.objects_pb2 import HostAccessRules, RemovedAccessRules, Secret, Service, Stack
 

@@ -17,7 +17,7 @@ from orch_manager.state.volume_copies import CURRENT, local_volumes, stays_with_
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.entrances import ports_among, routes_among
+from orch_model.ingress.routes_and_ports import ports_among, routes_among
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.services.releases import active_specs
@@ -48,7 +48,7 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     if not isinstance(item, Service):
         return list(permissions.excesses(item.spec))
     found = [excess for spec in active_specs(item) for excess in permissions.excesses(spec)]
-    given = [each for each in item.entrances if each.is_given]
+    given = [each for each in item.routes_and_ports if each.is_given]
     if given or item.protected_hosts:
         spec = copy_spec(item.spec)
         spec.endpoint.CopyFrom(

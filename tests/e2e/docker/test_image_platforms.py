@@ -1,4 +1,4 @@
-"""Through every entrance, a service knows the platforms of its image in a real registry."""
+"""Through every entry point, a service knows the platforms of its image in a real registry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends one table of services through every entrance. Each must store an equivalent service, or refuse it alike."""
+"""Sends one table of services through every entry point. Each must store an equivalent service, or refuse it alike."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.guarantee("access control cannot be bypassed"), pytest
 
 @dataclass(frozen=True)
 class Row:
-    """One service in the notation of each entrance. None means that the entrance cannot express it."""
+    """One service in the notation of each entry point. None means that the entry point cannot express it."""
 
     #: Keys of a service in a stack file, in YAML's flow style.
     compose: str
@@ -38,7 +38,7 @@ class Row:
     fields: str
     #: Words that every refusal contains. Empty if the service is valid.
     refusal: str = ""
-    #: The entrances whose own program refuses or drops the value, so that it never reaches orch.
+    #: The entry points whose own program refuses or drops the value, so that it never reaches orch.
     skipped: tuple[str, ...] = ()
 
 
@@ -153,7 +153,7 @@ ROWS = QUICK | {
 }  # fmt: skip
 
 
-class Entrances:
+class EntryPoints:
     """Writes a row as the service ``NAME_web``. Each method returns the refusal, or an empty string."""
 
     def __init__(self, playground: Playground, docker: DockerCli, row: Row) -> None:
@@ -246,34 +246,34 @@ def markers_of(name: str) -> list[pytest.MarkDecorator]:
 
 
 @pytest.mark.parametrize("row", [pytest.param(row, id=name, marks=markers_of(name)) for name, row in ROWS.items()])
-def test_every_entrance_agrees(playground: Playground, docker: DockerCli, api: ApiClient, row: Row) -> None:
+def test_every_entry_point_agrees(playground: Playground, docker: DockerCli, api: ApiClient, row: Row) -> None:
     """A valid service is stored alike, and an invalid one is refused for the same reason and leaves no service."""
     outcomes: dict[str, str] = {}
     first: ServiceSpec | None = None
-    for number, (entrance, write) in enumerate(Entrances(playground, docker, row).all()):
-        if entrance in row.skipped:
+    for number, (entry_point, write) in enumerate(EntryPoints(playground, docker, row).all()):
+        if entry_point in row.skipped:
             continue
         name = f"same{number}"
         refusal = write(name)
         stored = stored_service(playground, name)
         remove(playground, api, name)
         if row.refusal:
-            is_stored = stored is not None and (entrance != "python update" or stored.HasField("previous"))
+            is_stored = stored is not None and (entry_point != "python update" or stored.HasField("previous"))
             if row.refusal not in refusal or is_stored:
-                outcomes[entrance] = refusal or "accepted"
+                outcomes[entry_point] = refusal or "accepted"
         elif stored is None or refusal:
-            outcomes[entrance] = refusal
+            outcomes[entry_point] = refusal
         else:
             spec = comparable(stored.spec)
             first = first or spec
             if with_current_spelling(spec, first) != first:
-                outcomes[entrance] = str(
+                outcomes[entry_point] = str(
                     [
                         (item.path, item.old_value, item.new_value)
                         for item in field_changes(first, with_current_spelling(spec, first))
                     ]
                 )
-    assert not outcomes, "\n".join(f"{entrance}: {outcome}" for entrance, outcome in outcomes.items())
+    assert not outcomes, "\n".join(f"{entry_point}: {outcome}" for entry_point, outcome in outcomes.items())
 
 
 def remove(playground: Playground, api: ApiClient, name: str) -> None:

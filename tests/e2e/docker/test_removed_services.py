@@ -47,7 +47,7 @@ def test_the_port_of_a_removed_service_can_be_taken(
     if verb == "rollback":
         run(*create, "--publish", PORT, "test:1")
         run("service", "update", "--detach", "--publish-rm", "80", "reuse_new")
-        wait_for(lambda: not clean.services()["reuse_new"].entrances, "the rollout to free the port")
+        wait_for(lambda: not clean.services()["reuse_new"].routes_and_ports, "the rollout to free the port")
     file = clean.file(f"services: {{new: {{image: 'test:1', ports: ['{PORT}'], deploy: {{replicas: 0}}}}}}")
     take_port = {
         "create": (*create, "--publish", PORT, "test:1"),

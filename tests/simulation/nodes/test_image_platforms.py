@@ -202,8 +202,8 @@ def test_a_rollback_restores_the_platforms_without_the_registry(images: Images, 
     simulate(scenario)
 
 
-@pytest.mark.parametrize("entrance", ["deploy", "deploy what has changed", "update"])
-def test_learning_the_platforms_is_not_a_change(images: Images, entrance: str) -> None:
+@pytest.mark.parametrize("entry_point", ["deploy", "deploy what has changed", "update"])
+def test_learning_the_platforms_is_not_a_change(images: Images, entry_point: str) -> None:
     """A pin that lacks them gets them without a new task, revision or release, and has them after a rollback."""
     on_arm = 'task {placement {constraints: "node.id==node1"}}'
     images.pulled, images.tells_platforms = {("node0", "both")}, False
@@ -216,10 +216,10 @@ def test_learning_the_platforms_is_not_a_change(images: Images, entrance: str) -
         await cluster.deploy(of_image("both", on_arm))
         before = history(cluster)
         images.tells_platforms = True
-        if entrance == "update":
+        if entry_point == "update":
             await edit(cluster, lambda _spec: None)
         else:
-            resolve = "always" if entrance == "deploy" else "changed"
+            resolve = "always" if entry_point == "deploy" else "changed"
             request = ApplyStackRequest(spec=of_image("both", on_arm), resolve_image=resolve)
             response = await cluster.manager.control.stacks.apply(request)
             assert {change.change for change in response.changes} == {CHANGE_KIND_NONE}

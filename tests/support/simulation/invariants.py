@@ -10,7 +10,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
 from orch_model.devices import hardware_of
-from orch_model.ingress.entrances import served_ports
+from orch_model.ingress.routes_and_ports import served_ports
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import sidecar_target

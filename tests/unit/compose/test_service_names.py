@@ -52,7 +52,7 @@ def test_a_name_may_have_dots(key: str) -> None:
         ("w" * 64, "at most 63"),
     ],
 )
-def test_every_entrance_refuses_the_same_names(key: str, why: str) -> None:
+def test_every_entry_point_refuses_the_same_names(key: str, why: str) -> None:
     """The short name counts too, because commands and DNS accept it."""
     for (problem,) in refusals(key):
         assert why in problem

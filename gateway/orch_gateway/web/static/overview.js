@@ -230,7 +230,9 @@ const Row = memo(({ service, level, isFirst, layout, used, requests, errors }) =
     <span class="cells" role="img" aria-label=${summary}>${marks(current, layout)}</span>
     <span class="cpu">${used?.cpu && html`<${Sparkline} values=${used.cpu} />`}</span>
     <${MemoryCell} used=${used?.memory} limit=${service.memoryLimit} />
-    <${Entrances} routes=${service.routes} requests=${requests} errors=${errors}><${PortLinks} service=${service} /><//>
+    <${RoutesAndPorts} routes=${service.routes} requests=${requests} errors=${errors}>
+      <${PortLinks} service=${service} />
+    <//>
   </li>`;
 });
 
@@ -242,9 +244,9 @@ function ratesOf(services, traffic) {
 }
 
 /** Requests, errors, the first domains and the children. In a narrow overview, they take a line of their own. */
-function Entrances({ routes, requests, errors, children }) {
+function RoutesAndPorts({ routes, requests, errors, children }) {
   const shown = routes.toSorted((a, b) => a.redirects - b.redirects).slice(0, SHOWN_ROUTES);
-  return html`<span class="entrances ${routes.length ? "" : "unrouted"}">
+  return html`<span class="routes-and-ports ${routes.length ? "" : "unrouted"}">
     <${RequestCells} requests=${requests} errors=${errors} />
     <span class="ports" title=${routes.map(({ name }) => name).join("\n")}>
       ${shown.map((route) => html`<${RouteLink} route=${route} />`)}
@@ -288,7 +290,7 @@ const FoldedRow = memo(({ stack, layout, onUnfold, size, requests, errors, ...gr
     <span class="tag"></span><span class="count"><b>${running.length}</b></span>
     <span class="cells"><${Density} tasks=${running} layout=${layout} /></span>
     <span class="cpu"></span><span class="memory"></span>
-    <${Entrances} routes=${routes} requests=${requests} errors=${errors} />
+    <${RoutesAndPorts} routes=${routes} requests=${requests} errors=${errors} />
   </li>`;
 });
 

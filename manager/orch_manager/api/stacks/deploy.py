@@ -33,11 +33,11 @@ from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
-from orch_manager.releases.entrances import move_entrances
 from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
+from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_manager.releases.service_phases import retry_if_unwell
 from orch_manager.releases.stack_releases import last_that_ran
 from orch_manager.state.image_platforms import with_platforms_of
@@ -154,7 +154,7 @@ class DeploymentPlanner:
         self._result.updates += self._same_spec_updates
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
-        self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
+        self._result.updates += move_routes_and_ports(self._reader, self._result.stack_id, written, self._now_ms)
         self._admit_access_rules()
         for item in (*self._result.creates, *self._result.updates):
             if isinstance(item, Service) and is_job(item):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 
-from orch_model.ingress.entrances import port_kind
+from orch_model.ingress.routes_and_ports import port_kind
 from orch_model.network.published_ports import ClusterPorts, host_port_of, protocol_name
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
@@ -55,7 +55,7 @@ class PortAllocations:
             desired: the ports in its spec. Published port 0 requests a dynamic port.
             current: its current ports, whose dynamic numbers are preserved.
             is_container: the owner is a standalone container.
-            kept: its ports in `Service.entrances`. Another service of its stack may have them too.
+            kept: its ports in `Service.routes_and_ports`. Another service of its stack may have them too.
 
         Returns:
             The allocated ports, and the reason for a failure or an empty string.

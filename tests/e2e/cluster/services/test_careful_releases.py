@@ -92,8 +92,8 @@ def ports(shop: Playground) -> list[PublishedPort]:
 
 
 def serves_only(shop: Playground, version: str) -> bool:
-    entrances: list[Site | PublishedPort] = [*routes(shop), *ports(shop)]
-    with posting(entrances) as tally:
+    routes_and_ports: list[Site | PublishedPort] = [*routes(shop), *ports(shop)]
+    with posting(routes_and_ports) as tally:
         tally.wait_for_more(40)
     return not tally.failures and set(tally.by_version) == {version}
 

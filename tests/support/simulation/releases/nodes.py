@@ -45,10 +45,10 @@ class Process(NamedTuple):
 
 
 class Backend(NamedTuple):
-    """Where a node sends some of the requests that arrive at an entrance."""
+    """Where a node sends some of the requests that arrive at a route or port."""
 
     #: "route", "port", or "name" for the service's name on the stack's network.
-    entrance: str
+    route_or_port: str
     service_id: str
     task_id: str
     #: None if the client chooses it.

@@ -58,7 +58,7 @@ class Story:
         return any(step.did(*kinds) for step in self.recent)
 
     @property
-    def entrances(self) -> set[str]:
+    def routes_and_ports(self) -> set[str]:
         offered = {"name": True, "route": self.shape.route, "port": self.shape.port}
         return {name for name in offered if offered[name]}
 
@@ -216,8 +216,8 @@ def success_means_done(story: Story) -> Iterator[str]:
         yield "other tasks run"
     elif len(now.of("site")) not in story.counts:
         yield "the number of tasks is wrong"
-    elif now.misdirected or (file.program == "good" and now.answering != story.entrances):
-        yield "an entrance does not lead to the tasks"
+    elif now.misdirected or (file.program == "good" and now.answering != story.routes_and_ports):
+        yield "a route or port does not lead to the tasks"
     if now.proxy_protocol != file.proxy_protocol or {each.release for each in now.of("worker")} != {file.worker} - {0}:
         yield "a change is missing"
     if step.result.stack_release and story.shape.migration and story.world.facts.schema < file.release:
@@ -270,7 +270,7 @@ def all_is_well_is_true(story: Story) -> Iterator[str]:
     if any(each.program == "answers 500" for each in story.now.of("site")):
         if story.shape.route:  # nothing else sees the answers
             yield "requests fail"
-    elif story.now.answering != story.entrances:
+    elif story.now.answering != story.routes_and_ports:
         yield "the site is down"
 
 

@@ -31,9 +31,9 @@ class View:
     """What a user finds at one moment."""
 
     processes: list[Process] = field(default_factory=list)
-    #: The entrances at which a good program answers.
+    #: The routes and ports at which a good program answers.
     answering: frozenset[str] = frozenset()
-    #: The entrances that send some requests to a port on which nothing listens.
+    #: The routes and ports that send some requests to a port on which nothing listens.
     misdirected: frozenset[str] = frozenset()
     proxy_protocol: bool = False
     #: The statuses that `orch stack history` prints, by release.
@@ -131,13 +131,13 @@ class World(Cluster):
 
     async def look(self) -> View:
         nodes = [node for node in self.nodes if node.connected]
-        reached = [(each.entrance, self._listener(each)) for node in nodes for each in node.backends()]
-        sites = [(entrance, each) for entrance, each in reached if each and each.role == "site"]
+        reached = [(each.route_or_port, self._listener(each)) for node in nodes for each in node.backends()]
+        sites = [(route_or_port, each) for route_or_port, each in reached if each and each.role == "site"]
         routed = [service for node in nodes for service in node.services if service.routes]
         return View(
             list(self.processes.values()),
-            frozenset(entrance for entrance, each in sites if each.program == "good"),
-            frozenset(entrance for entrance, each in reached if each is None),
+            frozenset(route_or_port for route_or_port, each in sites if each.program == "good"),
+            frozenset(route_or_port for route_or_port, each in reached if each is None),
             any(service.proxy_protocol for node in nodes for service in node.services),
             await self.history(),
             await self.api.cluster.status("shop"),
@@ -164,7 +164,7 @@ class World(Cluster):
 
     def _count_requests(self, node: ProgramNode, report: TrafficReport) -> None:
         total = self.requests_per_s * _REPORT_S
-        routed = [each for each in node.backends() if each.entrance == "route"]
+        routed = [each for each in node.backends() if each.route_or_port == "route"]
         for service in (each for each in node.services if each.routes):
             backends = [each for each in routed if each.service_id == service.service_id]
             counts = {

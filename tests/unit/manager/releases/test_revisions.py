@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from orch_manager.releases.completed_work import runs_once
-from orch_manager.releases.entrances import move_entrances
 from orch_manager.releases.local_images import local_images
 from orch_manager.releases.revision_choice import Reach, revision_for
 from orch_manager.releases.revisions import revise
 from orch_manager.releases.rollback import note_restored_release, with_automatic_rollback
+from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_model.services.revisions import has_fallback, is_stable
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -94,19 +94,19 @@ def test_a_renamed_service_is_compared_with_the_stable_service_that_stops_for_it
     old = Service(id="old", stack_id="shop", spec=spec, revision=1, stable_revision=stable_revision)
     new, removed = Service(id="new", stack_id="shop", spec=spec), deepcopy(old)
     removed.pending_delete = True
-    move_entrances(state_of(old), "shop", [removed, new], 1)
+    move_routes_and_ports(state_of(old), "shop", [removed, new], 1)
     assert new.evaluation.giver_id == compared_with
 
 
 def test_a_service_that_hands_over_its_last_route_gets_time_to_finish_its_requests() -> None:
     """Its tasks stay reachable for a while, counted from the moment at which the other service has taken the route."""
     route = {"host": "shop.test", "port": 80}
-    old = Service(id="old", stack_id="shop", entrances=[{"route": route, "is_given": True}])
+    old = Service(id="old", stack_id="shop", routes_and_ports=[{"route": route, "is_given": True}])
     new = Service(
         id="new", stack_id="shop", spec={"endpoint": {"routes": [route]}}, rollout_phase=ROLLOUT_PHASE_SUCCEEDED
     )
-    (changed,) = move_entrances(state_of(old, new), "shop", [], 1234)
-    assert (changed.id, list(changed.entrances), changed.unrouted_at_unix_ms) == ("old", [], 1234)
+    (changed,) = move_routes_and_ports(state_of(old, new), "shop", [], 1234)
+    assert (changed.id, list(changed.routes_and_ports), changed.unrouted_at_unix_ms) == ("old", [], 1234)
 
 
 def test_the_built_images_of_a_service_and_of_its_rollback_are_needed() -> None:

@@ -66,15 +66,15 @@ class Shop(World):
             for node in self.nodes:
                 backends = [each for each in node.backends() if each.port]
                 assert all(each.port == ports[each.task_id] for each in backends)
-                for entrance in ("route", "port"):
-                    assert len({each.service_id for each in backends if each.entrance == entrance}) == 1
+                for route_or_port in ("route", "port"):
+                    assert len({each.service_id for each in backends if each.route_or_port == route_or_port}) == 1
 
     def answers(self) -> set[tuple[str, int]]:
         reached = (self.processes[each.task_id] for node in self.nodes for each in node.backends() if each.port)
         return {(each.service.removeprefix("shop_"), each.release) for each in reached}
 
     def is_tidy(self) -> bool:
-        return not any(service.entrances for service in self.store.all(Service))
+        return not any(service.routes_and_ports for service in self.store.all(Service))
 
     def releases_by_port(self) -> set[tuple[int, int, int]]:
         """Returns each published port with its PROXY version, and a release that it reaches."""
@@ -167,8 +167,8 @@ def test_the_stable_revision_keeps_what_only_it_has() -> None:
     run(scenario())
 
 
-def test_an_automatic_rollback_closes_no_entrance() -> None:
-    """The new revision's own entrances go with it."""
+def test_an_automatic_rollback_closes_no_route_or_port() -> None:
+    """The new revision's own routes and ports go with it."""
 
     async def scenario() -> None:
         async with running(web=site(1)) as shop:
@@ -179,7 +179,7 @@ def test_an_automatic_rollback_closes_no_entrance() -> None:
 
 
 @pytest.mark.parametrize("action", ["pause", "rollback"])
-def test_entrances_pass_only_to_a_service_that_works(action: str) -> None:
+def test_routes_and_ports_pass_only_to_a_service_that_works(action: str) -> None:
     """Both services stay in the stack."""
 
     async def scenario() -> None:
@@ -196,7 +196,7 @@ def test_entrances_pass_only_to_a_service_that_works(action: str) -> None:
 
 
 def test_a_renamed_service_takes_over_when_it_works() -> None:
-    """Entrances return from a successor that has crashed, and pass to the next one."""
+    """Routes and ports return from a successor that has crashed, and pass to the next one."""
 
     async def scenario() -> None:
         async with running(web=site(1)) as shop:

@@ -1,16 +1,18 @@
 """Decides how long a service keeps a route or a published port, and when that passes to another service.
 
-An *entrance* is a route or a published port. If entrances followed the spec at once, renaming `web` to `site` would
-send all requests to a service that has yet to start, and may never work. So a service *declares* entrances in its spec,
-and *lists* the exceptions in `Service.entrances`: those that it keeps without declaring, and those that it shares.
+If routes and published ports followed the spec at once, renaming `web` to `site` would
+send all requests to a service that has yet to start, and may never work. So a service *declares* routes and ports in
+its spec, and *lists* the exceptions in `Service.routes_and_ports`: those that it keeps without declaring, and those
+that it shares.
 
 Between the revisions of one service, what only the previous one declares stays until the rollout has ended.
 
-Between the services of a stack, a deploy begins a move (`move_entrances`), and `EntranceMover` completes it:
+Between the services of a stack, a deploy begins a move (`move_routes_and_ports`), and `RouteAndPortMover` completes it:
 
-- Several services can *hold* an entrance, by declaring or listing it. Exactly one serves it, and the others stand by.
+- Several services can *hold* a route or port, by declaring or listing it. Exactly one serves it, and the others stand
+  by.
 - The *successor*, which declares it, gets it once all its tasks work. It returns to a *giver* if that rollout fails.
-- The givers let go when the successor has succeeded, or when a deploy leaves the entrance out.
+- The givers let go when the successor has succeeded, or when a deploy leaves the route or port out.
 
 For example, a deploy moves a route from `web` to `site`:
 
@@ -35,7 +37,7 @@ from orch_manager.state.routes import note_last_route
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.entrances import numbered_ports, ports_among, served_ports, served_routes
+from orch_model.ingress.routes_and_ports import numbered_ports, ports_among, served_ports, served_routes
 from orch_model.ingress.syntax import route_name
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.services.canary import has_canary
@@ -44,89 +46,91 @@ from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.rollout_status import has_lasted, monitor_period_ms
 from orch_proto import objects_pb2 as objects
-from orch_proto.objects_pb2 import Entrance, Service, Task
+from orch_proto.objects_pb2 import RouteOrPort, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, PUBLISH_MODE_HOST, PortConfig, Route
 
-#: Identifies an entrance: the name of a route, or the address, protocol and number of a port.
+#: Identifies a route by its name, or a port by its address, protocol and number.
 _Key = str | HostPort
 
 
-def _key_of(entrance: Entrance) -> _Key:
-    return route_name(entrance.route) if entrance.HasField("route") else host_port_of(entrance.port)
+def _key_of(route_or_port: RouteOrPort) -> _Key:
+    return route_name(route_or_port.route) if route_or_port.HasField("route") else host_port_of(route_or_port.port)
 
 
-def _by_key(entrances: Iterable[Entrance]) -> dict[_Key, Entrance]:
+def _by_key(routes_and_ports: Iterable[RouteOrPort]) -> dict[_Key, RouteOrPort]:
     """Returns copies, which the caller may edit."""
-    return {_key_of(each): deepcopy(each) for each in entrances}
+    return {_key_of(each): deepcopy(each) for each in routes_and_ports}
 
 
-def _entrances(routes: Iterable[Route], ports: Iterable[PortConfig]) -> dict[_Key, Entrance]:
-    return _by_key([*(Entrance(route=route) for route in routes), *(Entrance(port=port) for port in ports)])
+def _routes_and_ports(routes: Iterable[Route], ports: Iterable[PortConfig]) -> dict[_Key, RouteOrPort]:
+    return _by_key([*(RouteOrPort(route=route) for route in routes), *(RouteOrPort(port=port) for port in ports)])
 
 
-def _declared(service: Service, spec: ServiceSpec) -> dict[_Key, Entrance]:
-    return _entrances(spec.endpoint.routes, numbered_ports(service, spec.endpoint.ports))
+def _declared(service: Service, spec: ServiceSpec) -> dict[_Key, RouteOrPort]:
+    return _routes_and_ports(spec.endpoint.routes, numbered_ports(service, spec.endpoint.ports))
 
 
-def _served(service: Service) -> dict[_Key, Entrance]:
-    return _entrances(served_routes(service), served_ports(service))
+def _served(service: Service) -> dict[_Key, RouteOrPort]:
+    return _routes_and_ports(served_routes(service), served_ports(service))
 
 
-def _can_move(entrance: Entrance) -> bool:
+def _can_move(route_or_port: RouteOrPort) -> bool:
     """A port in host mode belongs to single tasks, which the scheduler keeps apart."""
-    return entrance.port.mode != PUBLISH_MODE_HOST
+    return route_or_port.port.mode != PUBLISH_MODE_HOST
 
 
-def _is_moving(listed: Entrance, *, is_declared: bool) -> bool:
-    """Returns whether a service lists an entrance for a move between services, which outlasts its own rollouts."""
+def _is_moving(listed: RouteOrPort, *, is_declared: bool) -> bool:
+    """Returns whether a service lists a route or port for a move between services, which outlasts its own rollouts."""
     is_awaited = listed.is_standby and is_declared
     return listed.is_given or is_awaited
 
 
-def _store(service: Service, entrances: dict[_Key, Entrance]) -> None:
-    del service.entrances[:]
-    service.entrances.extend(entrances.values())
+def _store(service: Service, routes_and_ports: dict[_Key, RouteOrPort]) -> None:
+    del service.routes_and_ports[:]
+    service.routes_and_ports.extend(routes_and_ports.values())
 
 
 # ---- between the revisions of one service ------------------------------------------------------------
 
 
-def keep_entrances(edited: Service, service: Service) -> None:
+def keep_routes_and_ports(edited: Service, service: Service) -> None:
     """Makes `edited`, which is `service` with another spec, keep what the tasks of its previous revision serve.
 
     For example, an update replaces port 80 with 81. The service then declares 81, and lists 80 until the rollout ends.
     If a rollback declares 80 again before that, the port has never closed.
     """
     declared = _declared(service, edited.spec)
-    listed = _by_key(service.entrances)
+    listed = _by_key(service.routes_and_ports)
     kept = {key: each for key, each in listed.items() if _is_moving(each, is_declared=key in declared)}
     if edited.update_status.state in UNFINISHED:
         served = _served(service)
         dropped = _not_replaced(_declared(service, edited.previous.spec), declared, service.id)
         for key, each in dropped.items():
-            # A change that replaces no task applies at once, unless the entrance is already kept for a rollout.
+            # A change that replaces no task applies at once, unless the route or port is already kept for a rollout.
             is_removed_in_place = edited.spec_version == service.spec_version and key not in listed
             # One that the service no longer serves may have another owner by now.
             if key in served and not is_removed_in_place:
                 # A route's settings, such as its certificate, change in place, so the served ones are the latest. A
                 # port must lead to the old tasks, and the served one may have a new revision's target or host mode.
-                kept.setdefault(key, Entrance(route=served[key].route) if each.HasField("route") else each)
+                kept.setdefault(key, RouteOrPort(route=served[key].route) if each.HasField("route") else each)
     _store(edited, kept)
     returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}
     _keep_ports_open(edited, service, returned)
 
 
-def _keep_ports_open(edited: Service, service: Service, returned: dict[_Key, Entrance]) -> None:
+def _keep_ports_open(edited: Service, service: Service, returned: dict[_Key, RouteOrPort]) -> None:
     """Allocates the kept ports that are declared again, which would otherwise close until the allocator has run."""
     if ports_among(returned.values()):
-        allocated = _entrances((), service.endpoint.ports) | returned
+        allocated = _routes_and_ports((), service.endpoint.ports) | returned
         del edited.endpoint.ports[:]
         edited.endpoint.ports.extend(ports_among(allocated.values()))
 
 
-def _not_replaced(old: dict[_Key, Entrance], new: dict[_Key, Entrance], service_id: str) -> dict[_Key, Entrance]:
-    """Returns the entrances of an old revision whose place no entrance of the new one takes."""
+def _not_replaced(
+    old: dict[_Key, RouteOrPort], new: dict[_Key, RouteOrPort], service_id: str
+) -> dict[_Key, RouteOrPort]:
+    """Returns the routes and ports of an old revision that nothing in the new revision replaces."""
     published = PortIndex()
     for port in ports_among(new.values()):
         published.add(host_port_of(port), service_id)
@@ -148,7 +152,7 @@ def _not_replaced(old: dict[_Key, Entrance], new: dict[_Key, Entrance], service_
 def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
     """Leads what a giver still holds to the ports of the revision that it has returned to, which is `spec`."""
     restored = _declared(edited, spec)
-    listed = _by_key(edited.entrances)
+    listed = _by_key(edited.routes_and_ports)
     for key, held in listed.items():
         if not held.is_given or key not in restored:
             continue
@@ -164,7 +168,10 @@ def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
 
 
 class _Holder:
-    """A service while its entrances are assigned. `listed` and `giver_id` are edited, and stored if they change."""
+    """A service while its routes and ports are assigned.
+
+    `listed` and `giver_id` are edited, and stored if they change.
+    """
 
     def __init__(self, reader: StoreReader, service: Service, now_ms: int, leader_since_ms: int) -> None:
         self._reader = reader
@@ -172,7 +179,7 @@ class _Holder:
         self._not_before_ms = baseline_due_ms(service, leader_since_ms)
         self.service = service
         self.declared = _declared(service, service.spec)
-        self.listed = _by_key(service.entrances)
+        self.listed = _by_key(service.routes_and_ports)
         #: The service with whose answers this one's are compared (see `http_errors`).
         self.giver_id = service.evaluation.giver_id
         self.is_leaving = is_leaving(service)
@@ -183,7 +190,7 @@ class _Holder:
         return [task for task in self._reader.find(Task, service_id=self.service.id) if task_states.is_serving(task)]
 
     @cached_property
-    def stable_entrances(self) -> dict[_Key, Entrance]:
+    def stable_routes_and_ports(self) -> dict[_Key, RouteOrPort]:
         """What the stable revision declares, while there is a new revision."""
         return _declared(self.service, self.service.previous.spec) if has_fallback(self.service) else {}
 
@@ -222,31 +229,32 @@ class _Holder:
         return key in self.listed and self.listed[key].is_standby
 
     def rank(self, key: _Key) -> tuple[bool, ...]:
-        """Orders the givers of an entrance. The highest serves it, and each criterion breaks the ties of those above.
+        """Orders the givers of a route or port. The highest serves it.
 
-        There are several givers if a deploy has replaced an earlier successor.
+        Each criterion breaks the ties of those above. There are several givers if a deploy has replaced an earlier
+        successor.
         """
         is_given = key in self.listed and self.listed[key].is_given
         has_worked = self.service.HasField("stable_revision")
         return (
             not self.service.pending_delete,  # its tasks will stay
             self.can_answer,  # requests would not fail
-            is_given,  # it holds the entrance for this move
+            is_given,  # it holds the route or port for this move
             has_worked,  # unlike a successor that never succeeded
-            not self.stands_by(key),  # among equals, the entrance stays where it is
+            not self.stands_by(key),  # among equals, the route or port stays where it is
         )
 
-    def entry(self, key: _Key) -> Entrance:
-        """Returns the editable record of an entrance, and lists it first if necessary."""
+    def entry(self, key: _Key) -> RouteOrPort:
+        """Returns the editable record of a route or port, and lists it first if necessary."""
         if key not in self.listed:
             self.listed[key] = self.declared[key]
         return self.listed[key]
 
     def end_moves(self, wanted: set[_Key]) -> None:
-        """Ends the moves of the entrances that a deploy leaves out. `wanted` has those that it declares."""
+        """Ends the moves of the routes and ports that a deploy leaves out. `wanted` has those that it declares."""
         for key in self.listed.keys() - wanted:
             self.listed[key].is_given = False
-            if key not in self.declared and key not in self.stable_entrances:
+            if key not in self.declared and key not in self.stable_routes_and_ports:
                 del self.listed[key]
 
     def begin_moves(self, wanted: set[_Key], before: Service) -> None:
@@ -270,7 +278,7 @@ class _Holder:
 
 
 def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> _Holder | None:
-    """Chooses the holder that serves an entrance."""
+    """Chooses the holder that serves a route or port."""
     giver = max(givers, key=lambda each: each.rank(key), default=None)
     if giver is None or successor is None:
         return giver or successor
@@ -281,20 +289,20 @@ def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> 
         return giver
     if not giver.can_answer:
         return successor  # an unproven task is better than none
-    # Both can answer. Once it has passed, an entrance returns only from a failing new revision that has brought it.
+    # Both can answer. Once it has passed, a route or port returns only from a failing new revision that has brought it.
     has_passed = all(each.stands_by(key) for each in givers)
-    must_return = successor.is_failing and key not in successor.stable_entrances
+    must_return = successor.is_failing and key not in successor.stable_routes_and_ports
     return successor if has_passed and not must_return else giver
 
 
 def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
-    """Records in each holder of an entrance whether it serves, stands by or lets go. See the example at the top."""
+    """Records in each holder of a route or port whether it serves, stands by or lets go. See the example at the top."""
     successor = next((each for each in holders if key in each.declared and not each.is_leaving), None)
     givers = [each for each in holders if each is not successor]
     server = _server(key, successor, givers)
     is_move_over = successor is not None and successor.has_succeeded
     for giver in givers:
-        # A giver that is leaving still declares the entrance, and would serve it again without its record.
+        # A giver that is leaving still declares the route or port, and would serve it again without its record.
         if is_move_over and key not in giver.declared:
             del giver.listed[key]
         elif len(holders) > 1 or key in giver.listed:
@@ -315,7 +323,7 @@ def _assign_successor(key: _Key, successor: _Holder, server: _Holder | None) -> 
 
 
 def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
-    """Gives each entrance to one of its holders. Returns copies of the services that change."""
+    """Gives each route or port to one of its holders. Returns copies of the services that change."""
     groups: defaultdict[_Key, list[_Holder]] = defaultdict(list)
     for holder in holders:
         holder.drop_expired()
@@ -327,7 +335,10 @@ def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
             _assign(key, group)
     changed = []
     for holder in holders:
-        if holder.listed != _by_key(holder.service.entrances) or holder.giver_id != holder.service.evaluation.giver_id:
+        if (
+            holder.listed != _by_key(holder.service.routes_and_ports)
+            or holder.giver_id != holder.service.evaluation.giver_id
+        ):
             edited = copy_of(holder.service)
             _store(edited, holder.listed)
             edited.evaluation.giver_id = holder.giver_id
@@ -359,7 +370,9 @@ def _compare_with_removed(holders: Sequence[_Holder], before: Mapping[str, Servi
                 holder.compare_with(giver_ids[key], key)
 
 
-def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreObject], now_ms: int) -> list[Service]:
+def move_routes_and_ports(
+    reader: StoreReader, stack_id: str, written: Iterable[StoreObject], now_ms: int
+) -> list[Service]:
     """Begins the moves of a deploy. Edits the services among `written`, and returns the others that must change."""
     before = {service.id: service for service in reader.find(Service, stack_id=stack_id)}
     edited = {item.id: item for item in written if isinstance(item, Service)}
@@ -381,19 +394,20 @@ def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreOb
     return others
 
 
-class EntranceMover:
-    """The control loop that passes, returns and releases the entrances in `Service.entrances`."""
+class RouteAndPortMover:
+    """The control loop that passes, returns and releases the routes and ports in `Service.routes_and_ports`."""
 
     def __init__(self, leader_for_ms: Callable[[], int]) -> None:
         self._leader_for_ms = leader_for_ms
-        #: The groups in which a service lists entrances or retires. A group is a stack, or a service outside any.
+        #: The groups in which a service lists routes and ports or retires. A group is a stack, or a service outside
+        #: any.
         self._watched: set[str] = set()
         #: The groups in which a service stands by, each with when one may become ready. Only there do tasks matter.
         self._moving: dict[str, int | None] = {}
         self._dirty: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
-        """Queues all services that list entrances."""
+        """Queues all services that list routes and ports."""
         self._watched = set()
         self._moving = {}
         self._dirty = set()
@@ -406,17 +420,17 @@ class EntranceMover:
             self._dirty.add(item.stack_id)
         elif kind is Service and isinstance(item, Service):
             group_id = item.stack_id or object_id
-            if item.entrances or item.is_retiring:
+            if item.routes_and_ports or item.is_retiring:
                 self._watched.add(group_id)
             if group_id in self._watched:
                 self._dirty.add(group_id)
 
     def has_work(self) -> bool:
-        """Returns whether an entrance may have to move."""
+        """Returns whether a route or port may have to move."""
         return bool(self._dirty)
 
     def step(self, transaction: Transaction) -> int | None:
-        """Stores the changes. Those of one stack are stored together, so that each entrance has one server."""
+        """Stores the changes. Those of one stack are stored together, so that each route or port has one server."""
         self._dirty.update(key for key, due_ms in self._moving.items() if due_ms and due_ms <= transaction.now_unix_ms)
         for group_id in sorted(self._dirty):
             if not transaction.has_room():
@@ -424,7 +438,7 @@ class EntranceMover:
             single = transaction.get(Service, group_id)
             services = [single] if single and not single.stack_id else transaction.find(Service, stack_id=group_id)
             self._moving.pop(group_id, None)
-            concerned = next((each for each in services if each.entrances or each.is_retiring), None)
+            concerned = next((each for each in services if each.routes_and_ports or each.is_retiring), None)
             if concerned is None:
                 self._watched.discard(group_id)
             else:

@@ -1,4 +1,4 @@
-"""Reads the entrances of a service: its routes and published ports. `orch_manager.releases.entrances` has the rules.
+"""Reads the routes and published ports of a service. `orch_manager.releases.routes_and_ports` has the rules.
 
 A service *declares* those in its spec. It *holds* these and those that it keeps from before, and no other owner can
 take them. It *serves* those that it holds, unless it stands by for another service of its stack.
@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from orch_model.ingress.syntax import route_name
 from orch_model.network.published_ports import host_port_of, protocol_name
-from orch_proto.objects_pb2 import Entrance, Service
+from orch_proto.objects_pb2 import RouteOrPort, Service
 from orch_proto.types_pb2 import PortConfig, Route
 
 
@@ -24,23 +24,23 @@ def port_kind(port: PortConfig) -> tuple[int, int, int, str]:
     return port.target_port, port.protocol, port.mode, port.host_ip
 
 
-def routes_among(entrances: Iterable[Entrance]) -> list[Route]:
-    """Returns the entrances that are routes."""
-    return [each.route for each in entrances if each.HasField("route")]
+def routes_among(routes_and_ports: Iterable[RouteOrPort]) -> list[Route]:
+    """Returns only the routes."""
+    return [each.route for each in routes_and_ports if each.HasField("route")]
 
 
-def ports_among(entrances: Iterable[Entrance]) -> list[PortConfig]:
-    """Returns the entrances that are published ports."""
-    return [each.port for each in entrances if each.HasField("port")]
+def ports_among(routes_and_ports: Iterable[RouteOrPort]) -> list[PortConfig]:
+    """Returns only the published ports."""
+    return [each.port for each in routes_and_ports if each.HasField("port")]
 
 
 def held_routes(service: Service) -> list[Route]:
     """Returns the routes that a service declares or keeps."""
     declared = service.spec.endpoint.routes
-    if not service.entrances:
+    if not service.routes_and_ports:
         return list(declared)
     names = set(map(route_name, declared))
-    return [*declared, *(route for route in routes_among(service.entrances) if route_name(route) not in names)]
+    return [*declared, *(route for route in routes_among(service.routes_and_ports) if route_name(route) not in names)]
 
 
 def holds_route_to_tasks(service: Service) -> bool:
@@ -52,25 +52,25 @@ def served_routes(service: Service) -> list[Route]:
     """Returns the routes that lead to a service now."""
     if service.pending_delete:
         return []
-    elsewhere = set(map(route_name, routes_among(each for each in service.entrances if each.is_standby)))
+    elsewhere = set(map(route_name, routes_among(each for each in service.routes_and_ports if each.is_standby)))
     return [route for route in held_routes(service) if route_name(route) not in elsewhere]
 
 
 def held_ports(service: Service) -> list[PortConfig]:
     """Returns the ports that a service has, keeps or asks for. A port may occur more than once."""
-    return [*service.endpoint.ports, *ports_among(service.entrances), *service.spec.endpoint.ports]
+    return [*service.endpoint.ports, *ports_among(service.routes_and_ports), *service.spec.endpoint.ports]
 
 
 def standby_ports(service: Service) -> list[PortConfig]:
     """Returns the ports that a service holds, and that another one serves."""
-    return ports_among(each for each in service.entrances if each.is_standby)
+    return ports_among(each for each in service.routes_and_ports if each.is_standby)
 
 
 def served_ports(service: Service) -> list[PortConfig]:
     """Returns the published ports that lead to a service now."""
-    listed = set(map(host_port_of, ports_among(service.entrances)))
+    listed = set(map(host_port_of, ports_among(service.routes_and_ports)))
     others = [port for port in service.endpoint.ports if host_port_of(port) not in listed]
-    return others + ports_among(each for each in service.entrances if not each.is_standby)
+    return others + ports_among(each for each in service.routes_and_ports if not each.is_standby)
 
 
 def numbered_ports(service: Service, declared: Iterable[PortConfig]) -> list[PortConfig]:
@@ -78,7 +78,7 @@ def numbered_ports(service: Service, declared: Iterable[PortConfig]) -> list[Por
     declared = list(declared)
     fixed = set(map(host_port_of, declared))
     dynamic: dict[object, list[PortConfig]] = {}
-    for port in (*service.endpoint.ports, *ports_among(service.entrances)):
+    for port in (*service.endpoint.ports, *ports_among(service.routes_and_ports)):
         if host_port_of(port) not in fixed:
             dynamic.setdefault(port_kind(port), []).append(port)
     ports = []
