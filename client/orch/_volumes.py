@@ -284,7 +284,8 @@ class Volumes:
             name: the volume. Those that were saved together with it are restored too, from the same moment.
             at: use the newest backup that is not later than this second, in Unix milliseconds. 0: the newest of all.
             new_name: fill a new volume with this name, and change no other.
-            node: where to put the data. The default is the volume's node if that is up, or one that is eligible for its tasks.
+            node: where to put the data. The default is the volume's node if that is up, or one that is eligible for its
+                tasks.
             on_progress: receives the progress.
 
         Returns:

@@ -341,7 +341,7 @@ _ROWS: Final = (
         _VIA_LEADER,
     ),
     _read("Raft/Probe", Callers.MANAGER, "check a manager's member ID", _HERE, without_state=True),
-    # Audited, because it hands out the sealing key. The handler also checks the node's desired role.
+    # Audited, because it hands out the encryption key. The handler also checks the node's desired role.
     # Not forwarded: the key goes only to the manager whose own certificate asks for it.
     _write("Raft/GetDatastore", Callers.MANAGER, "get access to the datastore", _HERE),
     # ---- Migration -----------------------------------------------------------------------------------

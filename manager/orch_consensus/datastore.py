@@ -360,7 +360,7 @@ class Datastore(Protocol):
         ...
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """Seals this member's key file with an unlock key (autolock), or unseals it if the key is None.
+        """Encrypts this member's key file with an unlock key (autolock), or decrypts it if the key is None.
 
         Raises:
             DatastoreStopped: The datastore is not running.

@@ -157,16 +157,16 @@ class StateMoved(StorageError):
         )
 
 
-class DataKeyError(StorageError):
+class EncryptionKeyError(StorageError):
     """The key that decrypts the state directory is missing, unreadable or wrong."""
 
 
-class StateLocked(DataKeyError):
-    """The data key is sealed with the cluster's unlock key (autolock)."""
+class StateLocked(EncryptionKeyError):
+    """The key file is encrypted with the cluster's unlock key (autolock)."""
 
     def __init__(self, file: Path, reason: str) -> None:
         super().__init__(
-            f"cannot decrypt the state directory: {file} is sealed and {reason}",
+            f"cannot decrypt the state directory: {file} is encrypted and {reason}",
             "run `orch cluster unlock` with the cluster's unlock key",
         )
 

@@ -1,7 +1,7 @@
-"""The file that stores the data keys, in plaintext or sealed with the cluster's unlock key (autolock).
+"""The file of the data encryption keys, in plaintext or encrypted with the cluster's unlock key (autolock).
 
-The file is owner-only and replaced atomically. In plaintext it holds a formatted `Keyring`. A sealed file has one line,
-`sealed-1 <salt> <ciphertext and tag>` in hex. It is encrypted with AES-256-GCM under a key derived from the unlock key
+The file is owner-only and replaced atomically. In plaintext it holds a formatted `Keyring`. An encrypted file has one
+line, `sealed-1 <salt> <ciphertext and tag>` in hex. The cipher is AES-256-GCM, under a key derived from the unlock key
 and the salt (HKDF, RFC 5869). Every write uses a new salt, so the nonce can be constant.
 """
 
@@ -12,11 +12,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from orch_consensus.errors import DataKeyError, StateLocked
+from orch_consensus.errors import EncryptionKeyError, StateLocked
 from orch_consensus.files import Files, replace_file
 from orch_consensus.keys import KEY_BYTES, Keyring, new_salt
 
-_SEALED = "sealed-1"
+#: Both values are part of the file format, so they keep their old words.
+_ENCRYPTED_TAG = "sealed-1"
 _PURPOSE = b"orch raft data keys"
 _NONCE = bytes(12)
 #: Shorter unlock keys could be guessed.
@@ -24,7 +25,7 @@ MIN_UNLOCK_KEY_BYTES = 16
 
 
 def create_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> Keyring:
-    """Generates a data key and writes it to the key file.
+    """Generates an encryption key and writes it to the key file.
 
     Raises:
         OSError: A disk operation failed.
@@ -35,48 +36,48 @@ def create_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -
 
 
 def write_key_file(files: Files, path: Path, keyring: Keyring, unlock_key: bytes | None = None) -> None:
-    """Replaces the key file atomically and durably, sealing it if an unlock key is given.
+    """Replaces the key file atomically and durably, encrypting it if an unlock key is given.
 
     Raises:
         OSError: A disk operation failed. Either the old or the new file is in place.
     """
-    text = keyring.format() if unlock_key is None else _seal(keyring, unlock_key)
+    text = keyring.format() if unlock_key is None else _encrypt(keyring, unlock_key)
     replace_file(files, path, text.encode())
 
 
-def is_sealed(files: Files, path: Path) -> bool:
+def is_encrypted(files: Files, path: Path) -> bool:
     """Returns whether the file needs an unlock key, or False if it cannot be read."""
     try:
-        return files.read(path).startswith(_SEALED.encode())
+        return files.read(path).startswith(_ENCRYPTED_TAG.encode())
     except OSError:
         return False
 
 
 def read_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> Keyring:
-    """Reads the data keys.
+    """Reads the encryption keys.
 
     The unlock key is ignored for a plaintext file, so a manager can keep its arguments after autolock is turned off.
 
     Raises:
-        DataKeyError: The file is missing, unreadable, malformed or accessible to other users.
-        StateLocked: The file is sealed, and the unlock key is missing or wrong.
+        EncryptionKeyError: The file is missing, unreadable, malformed or accessible to other users.
+        StateLocked: The file is encrypted, and the unlock key is missing or wrong.
     """
     try:
         text = files.read(path).decode()
         others_may_read = files.mode(path) & 0o077
     except FileNotFoundError as error:
-        raise DataKeyError(
+        raise EncryptionKeyError(
             f"cannot decrypt the state directory: the key file {path} is missing", "restore it from a backup"
         ) from error
     except (OSError, UnicodeDecodeError) as error:
-        raise DataKeyError(f"cannot read the key file {path}: {error}", "check its owner and mode") from error
+        raise EncryptionKeyError(f"cannot read the key file {path}: {error}", "check its owner and mode") from error
     if others_may_read:
-        raise DataKeyError(
+        raise EncryptionKeyError(
             f"refusing to use the key file {path}: it is accessible to other users",
             f"run `chmod 600 {path}`, and rotate the key if it may have been exposed",
         )
-    if text.startswith(_SEALED):
-        text = _unseal(text, path, unlock_key)
+    if text.startswith(_ENCRYPTED_TAG):
+        text = _decrypt(text, path, unlock_key)
     return Keyring.parse(text, path)
 
 
@@ -86,18 +87,18 @@ def _cipher(unlock_key: bytes, salt: bytes) -> AESGCM:
     return AESGCM(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=salt, info=_PURPOSE).derive(unlock_key))
 
 
-def _seal(keyring: Keyring, unlock_key: bytes) -> str:
+def _encrypt(keyring: Keyring, unlock_key: bytes) -> str:
     salt = new_salt()
-    sealed = _cipher(unlock_key, salt).encrypt(_NONCE, keyring.format().encode(), _SEALED.encode())
-    return f"{_SEALED} {salt.hex()} {sealed.hex()}\n"
+    ciphertext = _cipher(unlock_key, salt).encrypt(_NONCE, keyring.format().encode(), _ENCRYPTED_TAG.encode())
+    return f"{_ENCRYPTED_TAG} {salt.hex()} {ciphertext.hex()}\n"
 
 
-def _unseal(text: str, path: Path, unlock_key: bytes | None) -> str:
+def _decrypt(text: str, path: Path, unlock_key: bytes | None) -> str:
     if unlock_key is None:
         raise StateLocked(path, "requires the unlock key")
     try:
-        _, salt, sealed = text.split()
+        _, salt, ciphertext = text.split()
         cipher = _cipher(unlock_key, bytes.fromhex(salt))
-        return cipher.decrypt(_NONCE, bytes.fromhex(sealed), _SEALED.encode()).decode()
+        return cipher.decrypt(_NONCE, bytes.fromhex(ciphertext), _ENCRYPTED_TAG.encode()).decode()
     except (ValueError, InvalidTag):
         raise StateLocked(path, "the unlock key is incorrect") from None

@@ -1,8 +1,8 @@
-"""The data keys that encrypt the log and the snapshots at rest.
+"""The keys that encrypt the log and the snapshots at rest.
 
 The text format has one key per line: `<key ID> <64 hex digits>`. The last key encrypts new data; the others decrypt
-data from before a rotation. Each file has its own key, derived from the data key and a random salt in its header (HKDF,
-RFC 5869), so a file that is written once can use a counter as its nonce.
+data from before a rotation. Each file has its own key, derived from the encryption key and a random salt in its header
+(HKDF, RFC 5869), so a file that is written once can use a counter as its nonce.
 """
 
 import os
@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from orch_consensus.errors import DataKeyError
+from orch_consensus.errors import EncryptionKeyError
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 8
@@ -23,7 +23,7 @@ SALT_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The data keys by ID."""
+    """The encryption keys by ID."""
 
     #: ID of the key that encrypts new data.
     current_id: bytes
@@ -55,7 +55,7 @@ class Keyring:
         """Parses the text of a key file.
 
         Raises:
-            DataKeyError: The text is empty or malformed.
+            EncryptionKeyError: The text is empty or malformed.
         """
         keys: dict[bytes, bytes] = {}
         key_id = b""
@@ -66,13 +66,15 @@ class Keyring:
             except ValueError:
                 key_id, key = b"", b""
             if len(key_id) != KEY_ID_BYTES or len(key) != KEY_BYTES:
-                raise DataKeyError(
-                    f"cannot read the data key: {source} line {number} is not a hexadecimal key ID and key",
+                raise EncryptionKeyError(
+                    f"cannot read the encryption key: {source} line {number} is not a hexadecimal key ID and key",
                     "restore the file from a backup",
                 )
             keys[key_id] = key
         if not keys:
-            raise DataKeyError(f"cannot read the data key: {source} is empty", "restore the file from a backup")
+            raise EncryptionKeyError(
+                f"cannot read the encryption key: {source} is empty", "restore the file from a backup"
+            )
         return cls(key_id, keys)
 
     def format(self) -> str:
@@ -90,13 +92,13 @@ class Keyring:
             file: The path to show in errors.
 
         Raises:
-            DataKeyError: The key is not in the keyring.
+            EncryptionKeyError: The key is not in the keyring.
         """
         key = self._keys.get(key_id)
         if key is None:
             known = ", ".join(known_id.hex() for known_id in self._keys)
-            raise DataKeyError(
-                f"cannot decrypt {file}: it needs data key {key_id.hex()}, but the key file contains {known}",
+            raise EncryptionKeyError(
+                f"cannot decrypt {file}: it needs encryption key {key_id.hex()}, but the key file contains {known}",
                 "restore the key file that belongs to this state directory",
             )
         return AESGCM(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=salt, info=purpose).derive(key))

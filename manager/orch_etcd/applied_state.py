@@ -51,13 +51,13 @@ class AppliedState:
         while self.applied.apply_some():
             pass
 
-    async def apply_sealed(self, state: SharedState, items: Iterable[etcd.KeyValue]) -> bool:
+    async def apply_encrypted(self, state: SharedState, items: Iterable[etcd.KeyValue]) -> bool:
         """Applies those records that come next, and returns whether any did."""
         before = self.applied.index
         for item in items:
             index = self.applied.index + 1
             if item.value and item.key == state.keys.record(index):
-                self.apply(Record.from_bytes(index, state.keys.open(item.key, item.value)))
+                self.apply(Record.from_bytes(index, state.keys.decrypt(item.key, item.value)))
                 await asyncio.sleep(0)
         return self.applied.index > before
 
@@ -72,7 +72,7 @@ class AppliedState:
         while applied.index < view.last_index:
             if applied.index:  # a manager without any state always starts from the snapshot
                 page = await state.records_from(applied.index + 1)
-                if await self.apply_sealed(state, page):
+                if await self.apply_encrypted(state, page):
                     continue
             snapshot = (await state.view()).snapshot
             if snapshot.meta.index <= applied.index:
@@ -91,7 +91,7 @@ class AppliedState:
     async def _is_in_etcd(self, state: SharedState, snapshot: SnapshotManifest) -> bool:
         """Returns whether etcd's snapshot or one of its records ends with the last entry that was applied."""
         found = (await state.client.get(state.keys.record(self._record_index))).kvs
-        records = [Record.from_bytes(self._record_index, state.keys.open(item.key, item.value)) for item in found]
+        records = [Record.from_bytes(self._record_index, state.keys.decrypt(item.key, item.value)) for item in found]
         ends = [(record.entries[-1].index, record.entries[-1].term) for record in records]
         return (self.applied.index, self.applied.term) in [(snapshot.meta.index, snapshot.meta.term), *ends]
 
@@ -107,7 +107,7 @@ class AppliedState:
             first = index
             for item in await state.records_from(first):
                 if item.value and item.key == state.keys.record(index):
-                    records.append(Record.from_bytes(index, state.keys.open(item.key, item.value)))
+                    records.append(Record.from_bytes(index, state.keys.decrypt(item.key, item.value)))
                     index += len(records[-1].entries)
             if index == first:
                 return state.keys.record(index)

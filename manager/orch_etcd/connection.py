@@ -61,11 +61,12 @@ class EtcdConnection:
         self._term_changed = asyncio.Event()
 
     async def open(self) -> SharedState:
-        """Reads the files again. The sealing key changes only here, and the next view checks it before any write.
+        """Reads the files again. The encryption key changes only here, and the next view checks it before any write.
 
         Raises:
             ExternalDatastoreError: A file cannot be used.
-            StateLocked: The key file was replaced by a sealed one. The process must exit, so that it can be unlocked.
+            StateLocked: The key file was replaced by an encrypted one. The process must exit, so that it can be
+                unlocked.
         """
         if not self._is_open.is_set():  # shown until the first measurement, which needs all the files
             spec = await asyncio.to_thread(files.read_spec, self._directory)
@@ -110,7 +111,7 @@ class EtcdConnection:
                 if spec.prefix == self.access.spec.prefix:
                     await self._configure(spec)
                     self.access = DatastoreAccess(
-                        spec=spec, state_id=self.access.state_id, sealing_key=self.access.sealing_key
+                        spec=spec, state_id=self.access.state_id, encryption_key=self.access.encryption_key
                     )
                 self.file_problem = None
             except ExternalDatastoreError as error:  # the working connections stay
@@ -141,7 +142,7 @@ class EtcdConnection:
                 _log.warning("etcd.term_not_saved", reason=error)
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """Seals or unseals the key file. Raises `DurabilityLost` on failure."""
+        """Encrypts or decrypts the key file. Raises `DurabilityLost` on failure."""
         try:
             async with self._key_file:
                 await asyncio.to_thread(files.write_key, self._directory, self.access, unlock_key)

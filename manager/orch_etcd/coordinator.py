@@ -140,7 +140,7 @@ class Coordinator:
             while True:
                 await self._wait_for_work()
                 items = [records.popleft() for _ in range(len(records))]
-                await self._local.apply_sealed(state, items)
+                await self._local.apply_encrypted(state, items)
                 self._check_membership()
                 has_gap = bool(items) and items[-1].key > state.keys.record(self._local.applied.index)
                 if has_gap or self._is_refresh_due():

@@ -58,7 +58,7 @@ class EtcdDatastore:
         state_machine: Receives the committed entries.
         options: Limits and intervals.
         observer: Receives metrics.
-        unlock_key: Unseals the key file.
+        unlock_key: Decrypts the key file.
     """
 
     quorum = EtcdQuorum()
@@ -291,7 +291,7 @@ class EtcdDatastore:
         raise MembershipError(f"{what}: it did not take over; check its log and its connection to etcd")
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """Seals the key file with an unlock key (autolock), or unseals it if the key is None."""
+        """Encrypts the key file with an unlock key (autolock), or decrypts it if the key is None."""
         self._require_running()
         await self._connection.set_unlock_key(unlock_key)
 

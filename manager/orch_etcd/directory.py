@@ -2,7 +2,7 @@
 
 lock            held by the process that uses the directory
 datastore.json  the endpoints, prefix and TLS files; an operator may edit it
-data.key        the sealing key; mode 0600; sealed if autolock is on
+data.key        the data encryption key; mode 0600; encrypted if autolock is on
 member.json     the Raft ID, the ID of the state, and the highest term that the manager has seen
 """
 
@@ -12,7 +12,13 @@ from pathlib import Path
 
 from google.protobuf import json_format
 
-from orch_consensus.errors import DataKeyError, DurabilityLost, ExternalDatastoreError, MemberFileCorrupt, StateLocked
+from orch_consensus.errors import (
+    DurabilityLost,
+    EncryptionKeyError,
+    ExternalDatastoreError,
+    MemberFileCorrupt,
+    StateLocked,
+)
 from orch_consensus.files import OsFiles
 from orch_consensus.key_file import read_key_file, write_key_file
 from orch_consensus.keys import Keyring
@@ -62,8 +68,8 @@ def write_spec(directory: Path, spec: DatastoreSpec) -> None:
 
 
 def write_key(directory: Path, access: DatastoreAccess, unlock_key: bytes | None) -> None:
-    """Writes the sealing key, itself sealed if there is an unlock key. Raises OSError on failure."""
-    write_key_file(OsFiles(), directory / _KEY, Keyring.parse(access.sealing_key, directory / _KEY), unlock_key)
+    """Writes the data encryption key, itself encrypted if there is an unlock key. Raises OSError on failure."""
+    write_key_file(OsFiles(), directory / _KEY, Keyring.parse(access.encryption_key, directory / _KEY), unlock_key)
 
 
 def write_member(directory: Path, member: EtcdMemberFile) -> None:
@@ -98,10 +104,10 @@ def read_spec(directory: Path) -> DatastoreSpec:
 
 
 def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAccess:
-    """Reads the settings and the sealing key.
+    """Reads the settings and the encryption key.
 
     Raises:
-        StateLocked: The key file is sealed, and the unlock key is missing or wrong.
+        StateLocked: The key file is encrypted, and the unlock key is missing or wrong.
         MemberFileCorrupt: See `read_member`.
         ExternalDatastoreError: The settings or the key file cannot be used.
     """
@@ -109,7 +115,7 @@ def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAc
         key = read_key_file(OsFiles(), directory / _KEY, unlock_key).format()
     except StateLocked:
         raise
-    except DataKeyError as error:
-        reason = f"the sealing key, {directory / _KEY}, is missing, malformed or accessible to other users"
+    except EncryptionKeyError as error:
+        reason = f"the encryption key, {directory / _KEY}, is missing, malformed or accessible to other users"
         raise ExternalDatastoreError(reason, "copy it from another manager, with mode 600") from error
-    return DatastoreAccess(spec=read_spec(directory), state_id=read_member(directory).state_id, sealing_key=key)
+    return DatastoreAccess(spec=read_spec(directory), state_id=read_member(directory).state_id, encryption_key=key)

@@ -1,14 +1,14 @@
-"""The names of a cluster's keys in etcd, and the sealing of their values.
+"""The names of a cluster's keys in etcd, and the encryption of their values.
 
 _meta/state          the format, and the IDs of this state and of its cluster; never changes
 _meta/term           the latest term; signed
 _meta/leader         the leader's ID and term, under its lease; the fence of all that it writes
 _meta/alive/ID       one for each running manager, under its lease
 _meta/probe/ID       a follower asks the leader to show that it is running
-_meta/snapshot       the manifest of the latest snapshot; sealed
+_meta/snapshot       the manifest of the latest snapshot; encrypted
 _meta/written        the index and term of the last entry; signed
-_log/INDEX           a record, under the index of its first entry; sealed
-_snapshot/INDEX/...  the parts of a snapshot; sealed
+_log/INDEX           a record, under the index of its first entry; encrypted
+_snapshot/INDEX/...  the parts of a snapshot; encrypted
 """
 
 import contextlib
@@ -38,7 +38,7 @@ class Keyspace:
     def __init__(self, access: DatastoreAccess) -> None:
         self.prefix = access.spec.prefix
         self.state_id = access.state_id
-        self._keyring = Keyring.parse(access.sealing_key, _KEY_FILE)
+        self._keyring = Keyring.parse(access.encryption_key, _KEY_FILE)
         #: What all keys start with.
         self.root = f"{self.prefix}_".encode()
         self.meta = self.root + b"meta/"
@@ -78,7 +78,10 @@ class Keyspace:
         return b"%s%06x" % (self.parts(manifest), number)
 
     def sign(self, key: bytes, *numbers: int) -> bytes:
-        """Encodes numbers with a tag that needs the sealing key. The result is repeatable, so etcd can compare it."""
+        """Encodes numbers with a tag that needs the encryption key.
+
+        The result is repeatable, so etcd can compare it.
+        """
         text = b" ".join(b"%d" % number for number in numbers)
         purpose = b" ".join((self.state_id.encode(), key.removeprefix(self.root), text))
         tag = self._keyring.cipher(self._keyring.current_id, b"", purpose, _KEY_FILE).encrypt(_NONCE, b"", None)
@@ -93,31 +96,32 @@ class Keyspace:
                 return numbers
         raise damaged(item.key)
 
-    def seal(self, key: bytes, value: bytes) -> bytes:
-        """Encrypts a value with AES-256-GCM. It can only be opened under the same key of the same state."""
+    def encrypt(self, key: bytes, value: bytes) -> bytes:
+        """Encrypts a value with AES-256-GCM. It can only be decrypted under the same key of the same state."""
         key_id = self._keyring.current_id
         salt = new_salt()
         cipher = self._keyring.cipher(key_id, salt, self.state_id.encode(), _KEY_FILE)
         return key_id + salt + cipher.encrypt(_NONCE, value, key.removeprefix(self.root))
 
-    def open(self, key: bytes, sealed: bytes) -> bytes:
+    def decrypt(self, key: bytes, ciphertext: bytes) -> bytes:
         """Decrypts a value.
 
         Raises:
-            ExternalDatastoreError: The value was sealed with another key, or was altered.
+            ExternalDatastoreError: The value was encrypted with another key, or was altered.
         """
         start = KEY_ID_BYTES + SALT_BYTES
         cipher = self._keyring.cipher(
-            self._keyring.current_id, sealed[KEY_ID_BYTES:start], self.state_id.encode(), _KEY_FILE
+            self._keyring.current_id, ciphertext[KEY_ID_BYTES:start], self.state_id.encode(), _KEY_FILE
         )
         try:
-            return cipher.decrypt(_NONCE, sealed[start:], key.removeprefix(self.root))
+            return cipher.decrypt(_NONCE, ciphertext[start:], key.removeprefix(self.root))
         except InvalidTag:
-            if key != self.manifest:  # which is opened first, so the sealing key is right
+            if key != self.manifest:  # which is decrypted first, so the encryption key is right
                 raise damaged(key) from None
             raise ExternalDatastoreError(
-                f"this manager's sealing key does not open the state in etcd under {self.prefix}",
-                f"copy {_KEY_FILE} from another manager's state directory. If no manager can open it, {RESTORE_ADVICE}",
+                f"this manager's encryption key does not decrypt the state in etcd under {self.prefix}",
+                f"copy {_KEY_FILE} from another manager's state directory. "
+                f"If no manager can decrypt it, {RESTORE_ADVICE}",
             ) from None
 
 

@@ -25,12 +25,12 @@ _POLL_S = 0.2
 
 
 def new_access(spec: DatastoreSpec) -> DatastoreAccess:
-    """Returns a new state ID and sealing key for checked settings.
+    """Returns a new state ID and encryption key for checked settings.
 
     Raises:
         ExternalDatastoreError: The TLS files cannot be used.
     """
-    access = DatastoreAccess(spec=spec, state_id=secrets.token_hex(16), sealing_key=Keyring.generate().format())
+    access = DatastoreAccess(spec=spec, state_id=secrets.token_hex(16), encryption_key=Keyring.generate().format())
     access.spec.ca_pem = read_tls_files(spec).ca.decode()
     return access
 
@@ -148,7 +148,7 @@ async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
     """Deletes a state, unless it is already gone or another one has replaced it.
 
     Args:
-        access: The state. Its sealing key is not used, and it may have had no election after `known_term`.
+        access: The state. Its encryption key is not used, and it may have had no election after `known_term`.
         last_member: The Raft ID of the caller, if it belongs to the state. No other manager may be running.
     """
     async with _connected(access) as state:

@@ -64,7 +64,7 @@ class SharedState:
         self.keys = keys
 
     async def view(self) -> View:
-        """Reads the meta keys, and checks that they belong to this cluster and that the sealing key fits."""
+        """Reads the meta keys, and checks that they belong to this cluster and that the encryption key fits."""
         keys = self.keys
         response = await self.client.get(keys.meta, end_of(keys.meta), limit=_META_KEYS)
         found = {item.key: item for item in response.kvs}
@@ -81,7 +81,7 @@ class SharedState:
                 "manager. If the cluster was replaced, run `orch cluster leave --force` and join again",
             )
         try:
-            snapshot = SnapshotManifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value))
+            snapshot = SnapshotManifest.from_bytes(keys.decrypt(keys.manifest, found[keys.manifest].value))
             (term,) = keys.verify(found[keys.term])
             last_index, last_term = keys.verify(found[keys.written])
             leased = {key: item.lease for key, item in found.items() if item.lease}  # others would never expire
@@ -136,7 +136,7 @@ class SharedState:
 
     # ---- the log ---------------------------------------------------------------------------------
 
-    async def append(self, leader: Leader, record: Record, sealed: bytes) -> bool:
+    async def append(self, leader: Leader, record: Record, ciphertext: bytes) -> bool:
         """Appends a record if the leader still leads and the log ends just before it.
 
         Returns False otherwise, which includes that an earlier attempt has appended it.
@@ -148,11 +148,14 @@ class SharedState:
                 has_value(keys.leader, leader.fence),
                 has_value(keys.written, keys.sign(keys.written, first.index - 1, record.previous_term)),
             ],
-            [put(keys.record(first.index), sealed), put(keys.written, keys.sign(keys.written, last.index, last.term))],
+            [
+                put(keys.record(first.index), ciphertext),
+                put(keys.written, keys.sign(keys.written, last.index, last.term)),
+            ],
         )
 
     async def records_from(self, index: int) -> Sequence[etcd.KeyValue]:
-        """Returns the next page of sealed records."""
+        """Returns the next page of encrypted records."""
         keys = self.keys
         return (
             await self.client.get(keys.record(index), end_of(keys.log), limit=_PAGE_RECORDS, attempt_s=BULK_ATTEMPT_S)
@@ -168,7 +171,7 @@ class SharedState:
             found = (await self.client.get(key, attempt_s=BULK_ATTEMPT_S)).kvs
             if not found:
                 return None
-            parts.append(self.keys.open(key, found[0].value))
+            parts.append(self.keys.decrypt(key, found[0].value))
         return b"".join(parts)
 
     async def write_parts(self, meta: SnapshotMeta, data: bytes) -> SnapshotManifest:
@@ -177,8 +180,8 @@ class SharedState:
         try:
             for number in range(manifest.parts):
                 key = self.keys.part(manifest, number)
-                sealed = self.keys.seal(key, data[number * _PART_BYTES : (number + 1) * _PART_BYTES])
-                await self.client.transact([], [put(key, sealed)], attempt_s=BULK_ATTEMPT_S)
+                ciphertext = self.keys.encrypt(key, data[number * _PART_BYTES : (number + 1) * _PART_BYTES])
+                await self.client.transact([], [put(key, ciphertext)], attempt_s=BULK_ATTEMPT_S)
         except ExternalDatastoreError:
             await self.discard_parts(manifest)
             raise
@@ -194,7 +197,7 @@ class SharedState:
         keys = self.keys
         parts = self.keys.parts(manifest)
         return [
-            put(keys.manifest, keys.seal(keys.manifest, manifest.to_bytes())),
+            put(keys.manifest, keys.encrypt(keys.manifest, manifest.to_bytes())),
             delete(keys.snapshots, parts),
             delete(end_of(parts), end_of(keys.snapshots)),
         ]

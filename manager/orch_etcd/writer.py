@@ -103,21 +103,21 @@ class Writer:
         state, proposals = self._state, self._local.proposals
         index = record.entries[0].index
         key = state.keys.record(index)
-        sealed = state.keys.seal(key, record.to_bytes())
+        ciphertext = state.keys.encrypt(key, record.to_bytes())
         may_arrive = False
         while True:
             started_s = time.monotonic()
             full: QuotaExceeded | None = None
             try:
-                if await state.append(self.leader, record, sealed):
-                    self._observer.synced(time.monotonic() - started_s, len(batch), len(sealed))
+                if await state.append(self.leader, record, ciphertext):
+                    self._observer.synced(time.monotonic() - started_s, len(batch), len(ciphertext))
                     return True
             except QuotaExceeded as error:
                 full = error
                 may_arrive = may_arrive or error.was_repeated
             # A refusal proves nothing: an unanswered attempt may have succeeded, and a full etcd may still write.
             found = [item.value for item in (await state.client.get(key)).kvs]
-            if found == [sealed]:
+            if found == [ciphertext]:
                 return True
             if full is None:  # a condition has failed, so this term is over
                 # A later leader may have trimmed the record, in which case the outcome is unknown.

@@ -58,7 +58,7 @@ async def create_state(
         cluster_id: names the cluster to those who find its state in etcd.
         spec: the external datastore.
         overwrite: replace the state of a former cluster in etcd.
-        unlock_key: seals the key file.
+        unlock_key: encrypts the key file.
         backup: `write_state`, `index` and `term`, as for `bootstrap_cluster`.
 
     Raises:
@@ -78,7 +78,7 @@ async def erase_state(directory: Path) -> None:
     """Deletes the cluster's state from etcd. Raises `ExternalDatastoreError` with the command that does so later."""
     spec, member = etcd_directory.read_spec(directory), etcd_directory.read_member(directory)
     try:
-        access = provisioning.new_access(spec)  # The real sealing key may be locked, and is not needed.
+        access = provisioning.new_access(spec)  # The real encryption key may be locked, and is not needed.
         access.state_id, access.known_term = member.state_id, member.term
         await provisioning.erase_state(access, last_member=member.raft_id)
     except ExternalDatastoreError as error:
@@ -121,10 +121,10 @@ def peer_node_id() -> str:
     return caller.forwarded_by or caller.id
 
 
-async def rotate_data_key(datastore: Datastore) -> bool:
+async def rotate_encryption_key(datastore: Datastore) -> bool:
     """Replaces the key that encrypts this manager's own copy of the state. Returns False if it has no such copy."""
     datastore = _in_use(datastore)
     if isinstance(datastore, EmbeddedDatastore):
-        await datastore.rotate_data_key()
+        await datastore.rotate_encryption_key()
         return True
     return False

@@ -60,7 +60,7 @@ class EmbeddedDatastore:
         options: Limits and intervals.
         observer: Receives metrics.
         files: The file system. Defaults to the real one.
-        unlock_key: Unseals the data keys.
+        unlock_key: Decrypts the key file.
         rng: Randomises the election timeout.
     """
 
@@ -220,7 +220,7 @@ class EmbeddedDatastore:
     # ---- keys ------------------------------------------------------------------------------------
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """Seals the data keys with an unlock key (autolock), or unseals them if it is None.
+        """Encrypts the key file with an unlock key (autolock), or stores it in plaintext if the key is None.
 
         Raises:
             DatastoreStopped: The datastore is not running.
@@ -228,10 +228,10 @@ class EmbeddedDatastore:
         """
         self._require_running()
         storage, disk = self._opened()
-        await disk.run(partial(storage.seal_keys, unlock_key))
+        await disk.run(partial(storage.encrypt_keys, unlock_key))
 
-    async def rotate_data_key(self) -> None:
-        """Rotates the data key and waits until no file needs an older key.
+    async def rotate_encryption_key(self) -> None:
+        """Rotates the encryption key and waits until no file needs an older key.
 
         Raises:
             DatastoreStopped: The datastore is not running. An interrupted rotation resumes at the next start.
@@ -239,7 +239,7 @@ class EmbeddedDatastore:
         """
         loop = self._require_running()
         storage, disk = self._opened()
-        last_index = await disk.run(storage.rotate_data_key)
+        last_index = await disk.run(storage.rotate_encryption_key)
         await loop.retire_keys_after(last_index)
         self._require_running()
 

@@ -214,7 +214,7 @@ class RaftLoop:
         return refused
 
     async def retire_keys_after(self, index: int) -> None:
-        """Waits until a snapshot covers `index` and the old data keys are dropped, or the loop is closed."""
+        """Waits until a snapshot covers `index` and the old encryption keys are dropped, or the loop is closed."""
         self._snapshotter.retire_keys_after(index)
         self._wake()
         await self._snapshotter.wait_keys_retired()

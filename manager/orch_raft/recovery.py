@@ -34,7 +34,7 @@ def force_new_cluster(
     Args:
         directory: The state directory of a stopped member.
         files: The file system. Defaults to the real one.
-        unlock_key: Unseals the data keys.
+        unlock_key: Decrypts the key file.
         options: Provides the segment size.
 
     Returns:

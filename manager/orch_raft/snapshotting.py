@@ -44,7 +44,7 @@ class Snapshotter:
         self._thread = LogWorker("raft-snapshot")
         self._task: asyncio.Task[None] | None = None
         self._closed = False
-        #: The old data keys can be dropped once a snapshot reaches this index.
+        #: The old encryption keys can be dropped once a snapshot reaches this index.
         self._retire_after: int | None = storage.log.last_index if storage.has_old_keys else None
         self._keys_retired = asyncio.Event()
 
@@ -82,12 +82,12 @@ class Snapshotter:
         self.last_index = max(self.last_index, meta.index)
 
     def retire_keys_after(self, index: int) -> None:
-        """Schedules the removal of the old data keys, which entries through `index` may still need."""
+        """Schedules the removal of the old encryption keys, which entries through `index` may still need."""
         self._retire_after = index
         self._keys_retired.clear()
 
     async def wait_keys_retired(self) -> None:
-        """Waits until the old data keys are dropped or the datastore stops."""
+        """Waits until the old encryption keys are dropped or the datastore stops."""
         await self._keys_retired.wait()
 
     async def close(self) -> None:

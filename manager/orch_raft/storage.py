@@ -1,7 +1,7 @@
 """A member's state directory.
 
 lock        held by the process that uses the directory
-data.key    the data keys; mode 0600; sealed if autolock is on
+data.key    the data encryption keys; mode 0600; encrypted if autolock is on
 member      the Raft ID and the initialisation phase
 snapshots/  snapshots; only the latest is used
 log/        the log segments that follow it
@@ -16,7 +16,7 @@ from orch_consensus.datastore import Member, Observer, SnapshotWriter
 from orch_consensus.entries import Entry
 from orch_consensus.errors import AlreadyInitialised, DirectoryInUse, DurabilityLost, NotInitialised, SnapshotCorrupt
 from orch_consensus.files import DirectoryLock, Files, OsFiles
-from orch_consensus.key_file import create_key_file, is_sealed, read_key_file, write_key_file
+from orch_consensus.key_file import create_key_file, is_encrypted, read_key_file, write_key_file
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.ready import NO_SNAPSHOT
@@ -45,7 +45,7 @@ class Storage:
     snapshots: SnapshotStore
     keyring: Keyring = field(repr=False)
     member: MemberFile
-    #: The key that seals the data keys, or None to store them in plaintext.
+    #: The key that encrypts the key file, or None to store the file in plaintext.
     unlock_key: bytes | None = field(default=None, repr=False)
 
     def close(self) -> None:
@@ -65,8 +65,8 @@ class Storage:
         self.snapshots.install(meta.index, meta.term)
         self.mark_member()
 
-    def seal_keys(self, unlock_key: bytes | None) -> None:
-        """Seals the data keys with a new unlock key, or unseals them if it is None.
+    def encrypt_keys(self, unlock_key: bytes | None) -> None:
+        """Encrypts the key file with a new unlock key, or stores it in plaintext if the key is None.
 
         Raises:
             DurabilityLost: A disk operation failed. Either the old or the new file is in place.
@@ -74,8 +74,8 @@ class Storage:
         self._write_keys(self.keyring, unlock_key)
         self.unlock_key = unlock_key
 
-    def rotate_data_key(self) -> int:
-        """Switches to a new data key and returns the last index that may use an older one.
+    def rotate_encryption_key(self) -> int:
+        """Switches to a new encryption key and returns the last index that may use an older one.
 
         `retire_keys` can drop the older keys once the log is compacted through that index.
 
@@ -93,11 +93,11 @@ class Storage:
 
     @property
     def has_old_keys(self) -> bool:
-        """Whether a data key rotation is in progress."""
+        """Whether an encryption key rotation is in progress."""
         return len(self.keyring.key_ids) > 1
 
     def retire_keys(self) -> bool:
-        """Drops unused data keys and returns whether only the current key remains.
+        """Drops unused encryption keys and returns whether only the current key remains.
 
         Raises:
             DurabilityLost: A disk operation failed.
@@ -169,11 +169,11 @@ def is_initialised(directory: Path, files: Files | None = None) -> bool:
 
 def is_locked(directory: Path, files: Files | None = None) -> bool:
     """Returns whether opening the directory requires the cluster's unlock key."""
-    return is_sealed(files or OsFiles(), directory / _KEY)
+    return is_encrypted(files or OsFiles(), directory / _KEY)
 
 
 def check_unlock_key(directory: Path, unlock_key: bytes, files: Files | None = None) -> None:
-    """Raises `StateLocked` if the unlock key is wrong, or `DataKeyError` if the key file cannot be read."""
+    """Raises `StateLocked` if the unlock key is wrong, or `EncryptionKeyError` if the key file cannot be read."""
     read_key_file(files or OsFiles(), directory / _KEY, unlock_key)
 
 
@@ -203,7 +203,7 @@ def bootstrap_cluster(
         index: The backup's index. The log continues from it, so stored indexes remain valid.
         term: The initial term. The first leader has a higher one.
         membership: All members, if there are others. Each must be given the same state, index and term.
-        unlock_key: Seals the data key.
+        unlock_key: Encrypts the key file.
 
     Raises:
         AlreadyInitialised: The directory already contains a cluster.
@@ -243,7 +243,7 @@ def prepare_joiner(
         directory: The state directory. Created if missing.
         raft_id: The random 63-bit ID that the member sends in its join request.
         files: The file system. Defaults to the real one.
-        unlock_key: Seals the data key.
+        unlock_key: Encrypts the key file.
 
     Raises:
         AlreadyInitialised: The directory already contains a cluster.
@@ -323,8 +323,8 @@ def _open_locked(
     unlock_key: bytes | None,
 ) -> tuple[Storage, RecoveredState]:
     keyring = read_key_file(files, directory / _KEY, unlock_key)
-    if not is_sealed(files, directory / _KEY):
-        unlock_key = None  # autolock is off, so a key rotation must not seal the file again
+    if not is_encrypted(files, directory / _KEY):
+        unlock_key = None  # autolock is off, so a key rotation must not encrypt the file again
     member = MemberFile.read(files, directory / _MEMBER)
     if member is None:
         raise SnapshotCorrupt(directory / _MEMBER, 0, "the member file is missing")

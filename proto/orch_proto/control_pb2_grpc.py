@@ -509,7 +509,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetUnlockKey(self, request, context):
-        """Manages autolock, which encrypts each manager's data key with a key held by the operator.
+        """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -523,6 +523,7 @@ class ControlServicer:
 
     def WaitSealed(self, request, context):
         """Waits until this manager would need the current unlock key after a restart.
+        A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

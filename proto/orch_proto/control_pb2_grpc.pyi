@@ -85,10 +85,12 @@ class ControlStub:
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]
-    """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator."""
     UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     WaitSealed: _grpc.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]
-    """Waits until this manager would need the current unlock key after a restart."""
+    """Waits until this manager would need the current unlock key after a restart.
+    A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+    """
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
     """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
     SetLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]
@@ -184,10 +186,12 @@ class ControlAsyncStub(ControlStub):
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]  # type: ignore[assignment]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
-    """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator."""
     UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     WaitSealed: _aio.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]  # type: ignore[assignment]
-    """Waits until this manager would need the current unlock key after a restart."""
+    """Waits until this manager would need the current unlock key after a restart.
+    A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+    """
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
     """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
     SetLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]  # type: ignore[assignment]
@@ -454,7 +458,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetUnlockKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]:
-        """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+        """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator."""
 
     @_abc_1.abstractmethod
     def UnlockKey(
@@ -469,7 +473,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.WaitSealedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.WaitSealedResponse, _abc.Awaitable[_control_pb2.WaitSealedResponse]]:
-        """Waits until this manager would need the current unlock key after a restart."""
+        """Waits until this manager would need the current unlock key after a restart.
+        A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+        """
 
     @_abc_1.abstractmethod
     def Migrate(

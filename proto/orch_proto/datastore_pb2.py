@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from orch_proto import options_pb2 as orch__proto_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aorch_proto/datastore.proto\x12\x07orch.v1\x1a\x18orch_proto/options.proto\"\xd8\x01\n\rDatastoreSpec\x12&\n\tendpoints\x18\x01 \x03(\tB\x13\x8a\xb5\x18\tREFERENCE\x9a\xb5\x18\x02\x36\x34\x12\x18\n\x06prefix\x18\x02 \x01(\tB\x08\x8a\xb5\x18\x04NAME\x12\x19\n\x07\x63\x61_file\x18\x03 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x1b\n\tcert_file\x18\x04 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x1a\n\x08key_file\x18\x05 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x18\n\x06\x63\x61_pem\x18\x06 \x01(\tB\x08\x8a\xb5\x18\x04\x44\x41TA\x12\x17\n\x0fskip_compaction\x18\x07 \x01(\x08\"\x92\x01\n\x0f\x44\x61tastoreAccess\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x1a\n\x08state_id\x18\x02 \x01(\tB\x08\x8a\xb5\x18\x04WORD\x12\x1d\n\x0bsealing_key\x18\x03 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x1e\n\nknown_term\x18\x04 \x01(\x04\x42\n\x8a\xb5\x18\x06UINT64b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aorch_proto/datastore.proto\x12\x07orch.v1\x1a\x18orch_proto/options.proto\"\xd8\x01\n\rDatastoreSpec\x12&\n\tendpoints\x18\x01 \x03(\tB\x13\x8a\xb5\x18\tREFERENCE\x9a\xb5\x18\x02\x36\x34\x12\x18\n\x06prefix\x18\x02 \x01(\tB\x08\x8a\xb5\x18\x04NAME\x12\x19\n\x07\x63\x61_file\x18\x03 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x1b\n\tcert_file\x18\x04 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x1a\n\x08key_file\x18\x05 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x18\n\x06\x63\x61_pem\x18\x06 \x01(\tB\x08\x8a\xb5\x18\x04\x44\x41TA\x12\x17\n\x0fskip_compaction\x18\x07 \x01(\x08\"\x95\x01\n\x0f\x44\x61tastoreAccess\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x1a\n\x08state_id\x18\x02 \x01(\tB\x08\x8a\xb5\x18\x04WORD\x12 \n\x0e\x65ncryption_key\x18\x03 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12\x1e\n\nknown_term\x18\x04 \x01(\x04\x42\n\x8a\xb5\x18\x06UINT64b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,12 +46,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DATASTORESPEC'].fields_by_name['ca_pem']._serialized_options = b'\212\265\030\004DATA'
   _globals['_DATASTOREACCESS'].fields_by_name['state_id']._loaded_options = None
   _globals['_DATASTOREACCESS'].fields_by_name['state_id']._serialized_options = b'\212\265\030\004WORD'
-  _globals['_DATASTOREACCESS'].fields_by_name['sealing_key']._loaded_options = None
-  _globals['_DATASTOREACCESS'].fields_by_name['sealing_key']._serialized_options = b'\212\265\030\004PATH'
+  _globals['_DATASTOREACCESS'].fields_by_name['encryption_key']._loaded_options = None
+  _globals['_DATASTOREACCESS'].fields_by_name['encryption_key']._serialized_options = b'\212\265\030\004PATH'
   _globals['_DATASTOREACCESS'].fields_by_name['known_term']._loaded_options = None
   _globals['_DATASTOREACCESS'].fields_by_name['known_term']._serialized_options = b'\212\265\030\006UINT64'
   _globals['_DATASTORESPEC']._serialized_start=66
   _globals['_DATASTORESPEC']._serialized_end=282
   _globals['_DATASTOREACCESS']._serialized_start=285
-  _globals['_DATASTOREACCESS']._serialized_end=431
+  _globals['_DATASTOREACCESS']._serialized_end=434
 # @@protoc_insertion_point(module_scope)

@@ -72,12 +72,12 @@ class DatastoreAccess(_message.Message):
 
     SPEC_FIELD_NUMBER: _builtins.int
     STATE_ID_FIELD_NUMBER: _builtins.int
-    SEALING_KEY_FIELD_NUMBER: _builtins.int
+    ENCRYPTION_KEY_FIELD_NUMBER: _builtins.int
     KNOWN_TERM_FIELD_NUMBER: _builtins.int
     state_id: _builtins.str
     """A random ID that tells this state from any other that is ever stored under the same prefix."""
-    sealing_key: _builtins.str
-    """The sealing key, in the format of a key file."""
+    encryption_key: _builtins.str
+    """The encryption key, in the format of a key file."""
     known_term: _builtins.int
     """For erasing: the latest term of this state that the manager knows of. 0 skips the check."""
     @_builtins.property
@@ -87,12 +87,12 @@ class DatastoreAccess(_message.Message):
         *,
         spec: Global___DatastoreSpec | None = ...,
         state_id: _builtins.str = ...,
-        sealing_key: _builtins.str = ...,
+        encryption_key: _builtins.str = ...,
         known_term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_term", b"known_term", "sealing_key", b"sealing_key", "spec", b"spec", "state_id", b"state_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption_key", b"encryption_key", "known_term", b"known_term", "spec", b"spec", "state_id", b"state_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

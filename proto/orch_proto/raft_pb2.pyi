@@ -638,7 +638,7 @@ class GetDatastoreResponse(_message.Message):
     ACCESS_FIELD_NUMBER: _builtins.int
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     unlock_key: _builtins.bytes
-    """Set if the cluster is locked, so that the sealing key never reaches a disk in clear text."""
+    """Set if the cluster is locked, so that the encryption key never reaches a disk in clear text."""
     @_builtins.property
     def access(self) -> _datastore_pb2.DatastoreAccess: ...
     def __init__(

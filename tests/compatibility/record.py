@@ -70,7 +70,7 @@ def populate(cluster: Playground, out: Path) -> str:
     asyncio.run(store_login(cluster.node))
     run("cluster", "lock")
     key = run("cluster", "lock", "--rotate", "--quiet").stdout.strip()
-    wait_for(lambda: "data_keys.rotated" in cluster.node.log_file.read_text(), "the snapshot of a key rotation")
+    wait_for(lambda: "encryption_keys.rotated" in cluster.node.log_file.read_text(), "the snapshot of a key rotation")
 
     change_managers(cluster)
     run(*deploy, "--atomic")

@@ -82,7 +82,7 @@ def assert_same_objects(recorded: dict[str, dict[str, Any]], found: dict[str, di
 
 
 def test_raft_log_and_snapshot(release: Release, tmp_path: Path) -> None:
-    """The sealed key, the snapshot and the log after it give the recorded objects."""
+    """The encrypted key, the snapshot and the log after it give the recorded objects."""
     directory = release.unpack("node-1", tmp_path) / "state/manager"
     assert_same_objects(release.expected["objects"], asyncio.run(stored_objects(release, directory)))
 

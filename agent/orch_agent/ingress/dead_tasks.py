@@ -1,7 +1,8 @@
 """Decides when the open requests to a task can no longer finish. Performs no I/O.
 
-A silent node is only a suspect: its link may be slow, so its requests continue. TCP keepalive ends a dead connection that
-has nothing to send. But the kernel repeats unacknowledged data for 15 minutes, so the agent must end those requests.
+A silent node is only a suspect: its link may be slow, so its requests continue. TCP keepalive ends a dead connection
+that has nothing to send. But the kernel repeats unacknowledged data for 15 minutes, so the agent must end those
+requests.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Changes the unlock key, and keeps this manager's disk sealed with it."""
+"""Changes the unlock key, and keeps this manager's key file encrypted with it."""
 
 from __future__ import annotations
 
@@ -25,25 +25,30 @@ _CONFIRM_S: Final = 5.0
 
 
 class Autolock:
-    """Keeps this manager's data keys sealed with the cluster's unlock key, and changes that key.
+    """Keeps this manager's key file encrypted with the cluster's unlock key, and changes that key.
 
     Args:
         store: the cluster's state.
         node_id: this manager's node.
-        sealed_with: the key that unlocked the state, or None if it was not locked.
+        encrypted_with: the key that unlocked the state, or None if it was not locked.
         datastore_lock: held while the datastore is replaced.
         peers: a client for the other managers, or None for a standalone manager.
     """
 
     def __init__(
-        self, store: Store, node_id: str, sealed_with: bytes | None, datastore_lock: asyncio.Lock, peers: Peers | None
+        self,
+        store: Store,
+        node_id: str,
+        encrypted_with: bytes | None,
+        datastore_lock: asyncio.Lock,
+        peers: Peers | None,
     ) -> None:
         self._store = store
         self._node_id = node_id
-        self._sealed_with = sealed_with
+        self._encrypted_with = encrypted_with
         self._datastore_lock = datastore_lock
         self._peers = peers
-        self._resealed = asyncio.Event()
+        self._key_changed = asyncio.Event()
 
     async def change(self, action: UnlockKeyAction.ValueType) -> UnlockKeyResponse:
         """Changes the key, and waits until each manager would need the new one after a restart.
@@ -64,15 +69,15 @@ class Autolock:
                 response.unconfirmed_managers.append(node.description.hostname or member.node_id)
         return response
 
-    async def wait_sealed(self) -> None:
+    async def wait_encrypted(self) -> None:
         """Waits until this manager's disk needs the key that its state holds."""
-        await wait_until(lambda: self._sealed_with == self._desired(), self._resealed)
+        await wait_until(lambda: self._encrypted_with == self._desired(), self._key_changed)
 
-    async def keep_sealed(self) -> None:
-        """Reseals the data keys whenever the cluster's unlock key changes, until cancelled."""
+    async def keep_encrypted(self) -> None:
+        """Encrypts the key file again whenever the cluster's unlock key changes, until cancelled."""
         with closing(self._store.signal(Cluster)) as signal:
             while True:
-                if self._sealed_with and self._is_outdated():
+                if self._encrypted_with and self._is_outdated():
                     # A state that is still being read may be from before the cluster was locked with this key.
                     try:
                         await self._store.read_barrier()
@@ -80,32 +85,32 @@ class Autolock:
                         await asyncio.sleep(_RETRY_S)
                         continue
                 if self._is_outdated():
-                    await self._reseal(self._desired())
+                    await self._encrypt_with(self._desired())
                 await signal.wait(_CHECK_S)
 
     def _desired(self) -> bytes | None:
         return current_key(self._store.all(Cluster)) or None
 
     def _is_outdated(self) -> bool:
-        return bool(self._store.all(Cluster)) and self._desired() != self._sealed_with
+        return bool(self._store.all(Cluster)) and self._desired() != self._encrypted_with
 
-    async def _reseal(self, key: bytes | None) -> None:
+    async def _encrypt_with(self, key: bytes | None) -> None:
         async with self._datastore_lock:
             await self._store.datastore.set_unlock_key(key)
-            previous, self._sealed_with = self._sealed_with, key
-            self._resealed.set()
-            _log.info("data_keys.sealed" if key else "data_keys.unsealed", node=self._node_id)
-            # The old unlock key and a copy of the disk would reveal the old data key.
-            if key and previous and await datastores.rotate_data_key(self._store.datastore):
-                _log.info("data_keys.rotated", node=self._node_id)
+            previous, self._encrypted_with = self._encrypted_with, key
+            self._key_changed.set()
+            _log.info("encryption_keys.locked" if key else "encryption_keys.unlocked", node=self._node_id)
+            # The old unlock key and a copy of the disk would reveal the old data encryption key.
+            if key and previous and await datastores.rotate_encryption_key(self._store.datastore):
+                _log.info("encryption_keys.rotated", node=self._node_id)
 
     async def _confirms(self, member: Member) -> bool:
         try:
             async with asyncio.timeout(_CONFIRM_S):
                 if self._peers is None or member.node_id == self._node_id:
-                    await self.wait_sealed()
+                    await self.wait_encrypted()
                 else:
-                    await self._peers.wait_sealed(member.address)
+                    await self._peers.wait_encrypted(member.address)
         except (OrchError, TimeoutError):
             return False
         return True

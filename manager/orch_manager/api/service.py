@@ -327,7 +327,7 @@ class ControlService(ControlServicer):
         """Waits until this manager would need the current unlock key after a restart."""
         del request
         await self._barrier(stale=is_stale(context))
-        await self._autolock.wait_sealed()
+        await self._autolock.wait_encrypted()
         return control.WaitSealedResponse()
 
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:

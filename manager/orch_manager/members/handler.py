@@ -90,7 +90,7 @@ class MembershipHandler(RaftServicer):
     # ---- join ----------------------------------------------------------------------------------------
 
     async def GetDatastore(self, request: raft.GetDatastoreRequest, context: _Context) -> raft.GetDatastoreResponse:
-        """Tells a manager where the state is kept, and gives it the sealing key.
+        """Tells a manager where the state is kept, and gives it the encryption key.
 
         Raises:
             OrchError: the node's desired role is not manager, or no leader confirms that it is.

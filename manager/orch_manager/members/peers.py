@@ -72,8 +72,8 @@ class Peers:
         finally:
             call.cancel()
 
-    async def wait_sealed(self, address: str) -> None:
-        """Waits until a manager has sealed its data keys with the current unlock key.
+    async def wait_encrypted(self, address: str) -> None:
+        """Waits until a manager has encrypted its key file with the current unlock key.
 
         Raises:
             OrchError: the manager did not answer.

@@ -47,7 +47,7 @@ class Roles:
         if access is None or not access.spec.cert_file:
             return []
         if not is_promoted:
-            return ["a former manager has had the sealing key: delete its client certificate for etcd, or revoke it"]
+            return ["a former manager has had the encryption key: delete its client certificate for etcd, or revoke it"]
         advice = (
             f"a new manager waits until it has a client certificate for etcd, at {access.spec.cert_file} and "
             f"{access.spec.key_file} unless it joined with other paths; orch node info on its host shows any problem"

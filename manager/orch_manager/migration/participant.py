@@ -300,7 +300,7 @@ class Participant(MigrationServicer):
             if not answers or not all(each and status.member_id in each.member_ids for each in answers):
                 break  # A manager may still need the old log to learn the outcome.
             try:
-                access.sealing_key = Keyring.generate().format()  # Any key will do.
+                access.encryption_key = Keyring.generate().format()  # Any key will do.
                 await provisioning.erase_state(access)
                 await asyncio.to_thread(self._directory.mark_erased, access)
             except (ExternalDatastoreError, OSError) as error:

@@ -1,7 +1,7 @@
 """Decides what each destination hears. No I/O.
 
-Each destination has its own view of the problems and its own announcements. So it is notified of the end of exactly those
-problems that it was told about. What destinations have in common is stored once, with their IDs.
+Each destination has its own view of the problems and its own announcements. So it is notified of the end of exactly
+those problems that it was told about. What destinations have in common is stored once, with their IDs.
 """
 
 from __future__ import annotations

@@ -355,7 +355,7 @@ class Manager:
             asyncio.create_task(self.leader_services.wait_crashed(), name="loops-broke"),
         ]
         others = [
-            asyncio.create_task(self._autolock.keep_sealed(), name="autolock"),
+            asyncio.create_task(self._autolock.keep_encrypted(), name="autolock"),
             asyncio.create_task(self._health.follow(), name="health"),
             asyncio.create_task(self._audit.run(), name="audit"),
             asyncio.create_task(listening.close_revoked(self._certificates.is_revoked_user), name="revoked"),

@@ -1,7 +1,7 @@
 """Autolock: a restarted manager cannot read its state until a user supplies the unlock key.
 
-The key is stored in the Cluster object, which only managers hold. Each manager seals its data keys with it, so a stolen
-disk reveals nothing.
+The key is stored in the Cluster object, which only managers hold. Each manager encrypts its key file with it, so
+a stolen disk reveals nothing.
 """
 
 from __future__ import annotations

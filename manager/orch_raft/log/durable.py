@@ -92,7 +92,7 @@ class DurableLog:
 
     @property
     def key_ids(self) -> frozenset[bytes]:
-        """The IDs of the data keys that the segments use."""
+        """The IDs of the encryption keys that the segments use."""
         return frozenset(info.key_id for info in self._segments)
 
     def read(self) -> LogContents:
@@ -100,7 +100,7 @@ class DurableLog:
 
         Raises:
             LogCorrupt: An acknowledged record cannot be read.
-            DataKeyError: A key is missing.
+            EncryptionKeyError: A key is missing.
             DurabilityLost: A disk operation failed.
         """
         try:
@@ -124,7 +124,7 @@ class DurableLog:
 
         Raises:
             LogCorrupt: An acknowledged record cannot be read, or entries are missing.
-            DataKeyError: A key is missing.
+            EncryptionKeyError: A key is missing.
             DurabilityLost: A disk operation failed.
         """
         contents = contents or self.read()

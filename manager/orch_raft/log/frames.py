@@ -63,13 +63,13 @@ class NoFrame:
 
 
 class FrameCodec:
-    """Seals and reads the frames of one segment."""
+    """Encrypts and reads the frames of one segment."""
 
     def __init__(self, cipher: AESGCM, salt: bytes) -> None:
         self._cipher = cipher
         self._salt = salt
 
-    def seal(self, plain: bytes, offset: int, sequence: int) -> bytes:
+    def encode(self, plain: bytes, offset: int, sequence: int) -> bytes:
         """Encrypts a batch and returns its frame.
 
         Args:
@@ -135,7 +135,7 @@ class FrameCodec:
         return int(body_bytes)
 
 
-def sealed_bytes(plain_bytes: int) -> int:
+def frame_bytes(plain_bytes: int) -> int:
     """Returns the frame size for a batch of `plain_bytes`."""
     tag_bytes = 16
     return _end_offset(0, _NONCE_BYTES + plain_bytes + tag_bytes)

@@ -16,7 +16,7 @@ from zlib import crc32
 from orch_consensus.errors import LogCorrupt, UnknownFormat
 from orch_consensus.files import Files, WritableFile
 from orch_consensus.keys import Keyring, new_salt
-from orch_raft.log.frames import Fault, Frame, FrameCodec, sealed_bytes
+from orch_raft.log.frames import Fault, Frame, FrameCodec, frame_bytes
 from orch_raft.log.records import BatchFormatError, WriteBatch, decode_batch, encode_batch
 from orch_support import loggers
 
@@ -90,7 +90,7 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
 
     Raises:
         LogCorrupt: A completely written record cannot be read.
-        DataKeyError: The segment's key is missing.
+        EncryptionKeyError: The segment's key is missing.
         OSError: The file cannot be read.
     """
     raw = files.read(path)
@@ -202,11 +202,11 @@ class SegmentWriter:
 
     def has_room(self, plain_bytes: int) -> bool:
         """Returns whether a batch of `plain_bytes` fits."""
-        return self._offset + sealed_bytes(plain_bytes) <= self._size_bytes
+        return self._offset + frame_bytes(plain_bytes) <= self._size_bytes
 
     def append(self, batch: WriteBatch) -> int:
         """Writes and syncs a batch, and returns its size on disk in bytes."""
-        frame = self._codec.seal(encode_batch(batch), self._offset, self.sequence)
+        frame = self._codec.encode(encode_batch(batch), self._offset, self.sequence)
         self._file.write(self._offset, frame)
         self._file.sync_data()
         self._offset += len(frame)

@@ -85,10 +85,10 @@ class _ChunkWriter(io.RawIOBase):
     def write_chunk(self, plain: bytes, *, last: bool) -> None:
         """Writes one chunk."""
         context = _context(self._meta.index, self._meta.term, self._number, last=last)
-        sealed = self._cipher.encrypt(_NONCE.pack(self._number), plain, context)
-        length = len(sealed) | (_LAST if last else 0)
-        self._file.write(self.offset, _CHUNK.pack(length, crc32(sealed, length)) + sealed)
-        self.offset += _CHUNK.size + len(sealed)
+        ciphertext = self._cipher.encrypt(_NONCE.pack(self._number), plain, context)
+        length = len(ciphertext) | (_LAST if last else 0)
+        self._file.write(self.offset, _CHUNK.pack(length, crc32(ciphertext, length)) + ciphertext)
+        self.offset += _CHUNK.size + len(ciphertext)
         self._number += 1
 
     def finish(self) -> None:
@@ -131,12 +131,12 @@ class _ChunkReader(io.RawIOBase):
         length, checksum = _CHUNK.unpack(head)
         last = bool(length & _LAST)
         size = length & ~_LAST
-        sealed = b"" if size > _MAX_CHUNK_BYTES else self._files.read(self._path, self._offset + _CHUNK.size, size)
-        if len(sealed) != size or crc32(sealed, length) != checksum:
+        ciphertext = b"" if size > _MAX_CHUNK_BYTES else self._files.read(self._path, self._offset + _CHUNK.size, size)
+        if len(ciphertext) != size or crc32(ciphertext, length) != checksum:
             raise SnapshotCorrupt(self._path, self._offset, f"chunk {self._number} does not match its checksum")
         context = _context(self._index, self._term, self._number, last=last)
         try:
-            plain = self._cipher.decrypt(_NONCE.pack(self._number), sealed, context)
+            plain = self._cipher.decrypt(_NONCE.pack(self._number), ciphertext, context)
         except InvalidTag:
             raise SnapshotCorrupt(self._path, self._offset, f"chunk {self._number} was altered or moved") from None
         self._offset += _CHUNK.size + size
@@ -198,7 +198,7 @@ class SnapshotStore:
         self._keyring = keyring
 
     def key_ids(self) -> frozenset[bytes]:
-        """Returns the IDs of the data keys that the snapshots use. Raises OSError on failure."""
+        """Returns the IDs of the encryption keys that the snapshots use. Raises OSError on failure."""
         return frozenset(_Header.read(self._files, self._directory / name).key_id for name in self._names())
 
     def save(self, meta: SnapshotMeta, write_state: SnapshotWriter) -> int:
@@ -265,7 +265,7 @@ class SnapshotStore:
 
         Raises:
             SnapshotCorrupt: The snapshot cannot be read. Reading the stream may also raise this.
-            DataKeyError: A key is missing.
+            EncryptionKeyError: A key is missing.
             OSError: A disk operation failed.
         """
         return self._open(self._names()[-1])

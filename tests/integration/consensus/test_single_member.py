@@ -274,8 +274,8 @@ async def test_an_empty_directory_is_not_a_new_cluster(cluster: Cluster) -> None
 
 
 @running
-async def test_a_sealed_directory_needs_its_unlock_key(cluster: Cluster) -> None:
-    """A sealed directory opens only with its current unlock key, until it is unsealed."""
+async def test_a_locked_directory_needs_its_unlock_key(cluster: Cluster) -> None:
+    """A locked directory opens only with its current unlock key, until autolock is turned off."""
     first, second = b"1" * 32, b"2" * 32
     datastore = await cluster.grow(1)
     await propose(datastore, b"one")

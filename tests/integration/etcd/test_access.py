@@ -1,4 +1,4 @@
-"""Certificates, etcd's users, the sealing key and prefixes: what is refused, what the error says, and the way out."""
+"""Certificates, etcd's users, the encryption key and prefixes: what is refused, what the error says, and the fix."""
 
 import asyncio
 import contextlib
@@ -238,12 +238,12 @@ async def test_a_limited_role_learns_that_etcd_is_full(with_users: EtcdCluster) 
     await cluster.problem(1, "etcd is out of space")
 
 
-# ---- sealing -------------------------------------------------------------------------------------
+# ---- encryption ----------------------------------------------------------------------------------
 
 
 @running
 async def test_etcd_holds_no_clear_text(on_own: EtcdCluster) -> None:
-    """Neither etcd's database nor its write-ahead log contains a command, a snapshot, a member or the sealing key."""
+    """Neither etcd's database nor its write-ahead log contains a command, a snapshot, a member or the key itself."""
     cluster = on_own
     cluster.configure(snapshot_every_entries=5)
     await cluster.bootstrap(write_state=lambda stream: stream.writelines([b"secret from a backup\n"]))
@@ -253,14 +253,14 @@ async def test_etcd_holds_no_clear_text(on_own: EtcdCluster) -> None:
     await until(lambda: cluster.recorders[1].snapshots)
     files = [path for path in (cluster.etcd.directory / "etcd0").rglob("*") if path.is_file()]
     data = b"".join(path.read_bytes().rstrip(b"\0") for path in files)
-    key = cluster.access.sealing_key.split()[-1]
+    key = cluster.access.encryption_key.split()[-1]
     assert cluster.keys.log in data
     for secret in (b"secret", b"node-1", b"node-2", key.encode(), bytes.fromhex(key)):
         assert secret not in data
 
 
 @running
-async def test_a_wrong_sealing_key_changes_nothing(cluster: EtcdCluster, other: EtcdCluster) -> None:
+async def test_a_wrong_encryption_key_changes_nothing(cluster: EtcdCluster, other: EtcdCluster) -> None:
     """A manager with a wrong or missing key says so and writes nothing. It continues once the right one is back."""
     await write(await cluster.grow(1), numbered(3))
     await cluster.stop()
@@ -268,7 +268,7 @@ async def test_a_wrong_sealing_key_changes_nothing(cluster: EtcdCluster, other: 
     write_key(cluster.path(1), other.access, None)
     status = (await cluster.start(1)).status()
     assert (status.role, status.applied_index) == (Role.FOLLOWER, 0)
-    problem = await cluster.problem(1, "this manager's sealing key does not open the state in etcd")
+    problem = await cluster.problem(1, "this manager's encryption key does not decrypt the state in etcd")
     assert "copy data.key from another manager" in problem.advice
     (cluster.path(1) / "data.key").unlink()
     await cluster.problem(1, "data.key, is missing")

@@ -345,7 +345,7 @@ async def test_a_leader_that_cannot_use_its_files_gives_way(cluster: EtcdCluster
     await cluster.join(2)
     (cluster.path(1) / "data.key").rename(cluster.path(1) / "elsewhere")
     cluster.cut(1)
-    await cluster.problem(1, "the sealing key")
+    await cluster.problem(1, "the encryption key")
     cluster.heal()
     await propose(await cluster.leader(), b"next")
     (cluster.path(1) / "elsewhere").rename(cluster.path(1) / "data.key")

@@ -1,4 +1,4 @@
-"""Somebody who can write to etcd, or answers in its place, but does not have the sealing key."""
+"""Somebody who can write to etcd, or answers in its place, but does not have the encryption key."""
 
 import asyncio
 import contextlib

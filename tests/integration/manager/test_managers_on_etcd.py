@@ -45,7 +45,7 @@ async def reported_problem(node: ManagerNode) -> str:
 
 
 @pytest.mark.long
-def test_a_joiner_waits_for_its_certificate_with_the_sealing_key_locked(tmp_path: Path, etcd: EtcdServer) -> None:
+def test_a_joiner_waits_for_its_certificate_with_the_encryption_key_locked(tmp_path: Path, etcd: EtcdServer) -> None:
     """A joiner names its missing certificate and continues once it is there. Its key is never stored in clear text."""
 
     async def scenario() -> None:
@@ -75,7 +75,7 @@ def test_a_joiner_waits_for_its_certificate_with_the_sealing_key_locked(tmp_path
 
 
 @pytest.mark.slow
-def test_only_a_desired_manager_gets_the_sealing_key(tmp_path: Path, etcd: EtcdServer) -> None:
+def test_only_a_desired_manager_gets_the_encryption_key(tmp_path: Path, etcd: EtcdServer) -> None:
     """A manager certificate is not enough, even if its holder claims to ask for a real manager."""
 
     async def scenario() -> None:
@@ -91,7 +91,7 @@ def test_only_a_desired_manager_gets_the_sealing_key(tmp_path: Path, etcd: EtcdS
                         return await RaftStub(channel).GetDatastore(request, metadata=metadata, timeout=15)
 
             response = await ask()
-            assert response.access.sealing_key
+            assert response.access.encryption_key
             assert b"PRIVATE KEY" not in response.SerializeToString()
             await first.set_role(other.node_id, NodeRole.NODE_ROLE_WORKER)
             for metadata in ((), Caller(CallerKind.MANAGER, first.node_id, cluster_id=CLUSTER_ID).to_metadata()):
@@ -168,7 +168,7 @@ def test_the_state_is_erased_only_when_nobody_else_uses_it(tmp_path: Path, etcd:
 
 
 @pytest.mark.long
-def test_a_lost_sealing_key_can_be_replaced_by_a_locked_copy(tmp_path: Path, etcd: EtcdServer) -> None:
+def test_a_lost_encryption_key_can_be_replaced_by_a_locked_copy(tmp_path: Path, etcd: EtcdServer) -> None:
     """The manager then asks for the unlock key, instead of waiting in a state in which it cannot be unlocked."""
 
     async def scenario() -> None:
@@ -187,7 +187,7 @@ def test_a_lost_sealing_key_can_be_replaced_by_a_locked_copy(tmp_path: Path, etc
 
 
 @pytest.mark.long
-def test_an_outdated_state_does_not_unlock_the_sealing_key(tmp_path: Path, etcd: EtcdServer) -> None:
+def test_an_outdated_state_does_not_unlock_the_encryption_key(tmp_path: Path, etcd: EtcdServer) -> None:
     """Somebody damages the record that locked the cluster, so that a restarted manager gets no further."""
 
     async def scenario() -> None:

@@ -130,7 +130,7 @@ def test_one_manager_there_and_back(tmp_path: Path, etcd: EtcdServer) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_writes_wait_and_a_locked_cluster_stays_unlocked(tmp_path: Path, etcd: EtcdServer, count: int) -> None:
-    """In every direction no call fails, terms and versions only grow, and the key files stay sealed."""
+    """In every direction no call fails, terms and versions only grow, and the key files stay encrypted."""
 
     async def scenario() -> None:
         first = etcd.spec()

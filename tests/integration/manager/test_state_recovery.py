@@ -66,7 +66,7 @@ def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_locked_cluster_is_restored_locked(tmp_path: Path) -> None:
-    """The new data key is never on the disk in clear text, and the manager starts without the user's help."""
+    """The new encryption key is never on the disk in clear text, and the manager starts without the user's help."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
@@ -114,11 +114,11 @@ def test_a_changed_unlock_key_is_on_the_disks_when_it_is_returned(tmp_path: Path
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             first = await unlock_key(cluster.nodes[1], UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK)
-            assert await _all_sealed(cluster.nodes, first)
+            assert await _all_encrypted(cluster.nodes, first)
             await cluster.nodes[2].stop(signal.SIGKILL)
             async with cluster.nodes[1].control() as stub:
                 response = await stub.UnlockKey(control.UnlockKeyRequest(action=control.UNLOCK_KEY_ACTION_ROTATE))
-            assert await _all_sealed(cluster.nodes[:2], response.unlock_key)
+            assert await _all_encrypted(cluster.nodes[:2], response.unlock_key)
             assert response.unconfirmed_managers == [cluster.nodes[2].name]
 
     asyncio.run(scenario())
@@ -132,12 +132,16 @@ def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             first = await unlock_key(cluster.nodes[1], UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK)
-            await until(lambda: _all_sealed(cluster.nodes, first), "all have sealed their keys")
+            await until(lambda: _all_encrypted(cluster.nodes, first), "all have encrypted their keys")
             second = await unlock_key(cluster.nodes[2], UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE)
             assert first != second
 
-            await until(lambda: _all_sealed(cluster.nodes, second), "all have sealed their keys with the second key")
-            await until(lambda: _data_keys_changed(cluster.nodes), "what a holder of the first key could read is gone")
+            await until(
+                lambda: _all_encrypted(cluster.nodes, second), "all have encrypted their keys with the second key"
+            )
+            await until(
+                lambda: _encryption_keys_changed(cluster.nodes), "what a holder of the first key could read is gone"
+            )
             node = cluster.nodes[1]
             for key in ("", first):
                 await node.stop(signal.SIGKILL)
@@ -161,7 +165,7 @@ def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
                 await other.start()
             await cluster.leader()
             assert not await unlock_key(node, UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE)
-            await until(lambda: _none_sealed(cluster.nodes), "all have unsealed their keys")
+            await until(lambda: _none_encrypted(cluster.nodes), "all have decrypted their keys")
             await node.stop(signal.SIGKILL)
             await node.start()
             await until(lambda: _has(node, {"kept"}), "it starts without a key again")
@@ -169,7 +173,7 @@ def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-async def _all_sealed(nodes: list[ManagerNode], key: str) -> bool:
+async def _all_encrypted(nodes: list[ManagerNode], key: str) -> bool:
     try:
         for node in nodes:
             if not is_locked(node.directory / "state"):
@@ -180,11 +184,11 @@ async def _all_sealed(nodes: list[ManagerNode], key: str) -> bool:
     return True
 
 
-async def _data_keys_changed(nodes: list[ManagerNode]) -> bool:
-    return all("data_keys.rotated" in node.log for node in nodes)
+async def _encryption_keys_changed(nodes: list[ManagerNode]) -> bool:
+    return all("encryption_keys.rotated" in node.log for node in nodes)
 
 
-async def _none_sealed(nodes: list[ManagerNode]) -> bool:
+async def _none_encrypted(nodes: list[ManagerNode]) -> bool:
     return not any(is_locked(node.directory / "state") for node in nodes)
 
 

@@ -122,7 +122,10 @@ async def test_a_node_that_is_down_for_long_is_replaced(pools: Pools) -> None:
 @long
 @with_pools
 async def test_it_follows_the_placement(pools: Pools) -> None:
-    """A change of the services or the nodes replaces it at once, whatever the period. If no node is eligible, it stays."""
+    """A change of the services or the nodes replaces it at once, whatever the period.
+
+    If no node is eligible, it stays.
+    """
     service = database()
     await pools.deploy(service, period_s=86_400)
     service.task.placement.constraints.append("node.id!=node0")

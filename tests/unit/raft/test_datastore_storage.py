@@ -9,9 +9,9 @@ import pytest
 from orch_consensus.datastore import Member, Observer, Role
 from orch_consensus.errors import (
     AlreadyInitialised,
-    DataKeyError,
     DatastoreStopped,
     DurabilityLost,
+    EncryptionKeyError,
     NotInitialised,
     ProposalOutcomeUnknown,
     SnapshotCorrupt,
@@ -171,7 +171,7 @@ def test_key_file_is_validated(harness: DatastoreHarness) -> None:
     assert key.stat().st_mode & 0o777 == 0o600
 
     async def refused(match: str) -> None:
-        with pytest.raises(DataKeyError, match=match):
+        with pytest.raises(EncryptionKeyError, match=match):
             await harness.datastore().start()
 
     key.chmod(0o640)

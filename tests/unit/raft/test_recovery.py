@@ -108,8 +108,8 @@ def test_empty_joiner_cannot_recover(tmp_path: Path) -> None:
         force_new_cluster(tmp_path)
 
 
-def test_a_sealed_state_needs_its_key(tmp_path: Path) -> None:
-    """Recovering a sealed directory requires the unlock key."""
+def test_a_locked_state_needs_its_key(tmp_path: Path) -> None:
+    """Recovering a locked directory requires the unlock key."""
     prepare_member_of_three(tmp_path, unlock_key=b"k" * 32)
     with pytest.raises(StateLocked):
         force_new_cluster(tmp_path)

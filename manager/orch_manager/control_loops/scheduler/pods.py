@@ -158,7 +158,10 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
 
 
 def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
-    """Returns the task that a sidecar will get in a pod, if any. The node must be eligible for one that starts later too."""
+    """Returns the task that a sidecar will get in a pod, if any.
+
+    The node must be eligible for one that starts later too.
+    """
     target = members.get(sidecar_target(sidecar.spec.task)) or members.get(sidecar_target(sidecar.previous.spec.task))
     if target is None or sidecar.pending_delete:
         return None

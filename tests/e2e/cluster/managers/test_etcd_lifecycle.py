@@ -176,7 +176,7 @@ def test_managers_come_and_go(bare: Playground, tmp_path: Path) -> None:
 
 
 def test_no_manager_stays_dead(bare: Playground) -> None:
-    """A manager that starts without etcd or with a wrong sealing key says so, and works once the cause is gone."""
+    """A manager that starts without etcd or with a wrong encryption key says so, and works once the cause is gone."""
     init(bare)
     bare.orch("config", "create", "kept", "-", stdin="x")
     for member in _MEMBERS:
@@ -345,7 +345,7 @@ def test_only_administrators_learn_the_endpoints(bare: Playground, tmp_path: Pat
 def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busybox: str) -> None:
     """Neither etcd's values nor its files contain a secret, a key, a token or an environment value."""
     init(bare)
-    sealing_key = (bare.node.state_dir / "manager" / "data.key").read_text().split()[-1]
+    encryption_key = (bare.node.state_dir / "manager" / "data.key").read_text().split()[-1]
     bare.folder = tmp_path
     build_test_image(bare, Path(busybox))
     secret, config, variable, marker = (os.urandom(16).hex() for _ in range(4))
@@ -362,7 +362,7 @@ def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busy
     texts = (secret, config, variable, root.join_tokens.worker, root.join_tokens.manager)
     stored = [*(text.encode() for text in texts), root.key_pem.splitlines()[2], parse_key(unlock_key)]
     assert all(value in backup.read_bytes() for value in stored), "the search finds what is in clear text"
-    wanted = [*stored, unlock_key.encode(), sealing_key.encode(), bytes.fromhex(sealing_key), b"PRIVATE KEY"]
+    wanted = [*stored, unlock_key.encode(), encryption_key.encode(), bytes.fromhex(encryption_key), b"PRIVATE KEY"]
     wanted += [encode(value).rstrip(b"=") for value in wanted for encode in (base64.b64encode, base64.b16encode)]
 
     def scan() -> None:

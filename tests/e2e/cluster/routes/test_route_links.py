@@ -22,7 +22,10 @@ pytestmark = [pytest.mark.local_ca, pytest.mark.timeout(300)]
     [pytest.param("350ms", 6000, marks=pytest.mark.slow), pytest.param("600ms", 45_000, marks=pytest.mark.long)],
 )
 def test_a_slow_link_cuts_no_request(lab: Lab, delay: str, work_ms: int) -> None:
-    """A long poll, an upload and a WebSocket continue, however long the link is slow. The only task takes new requests."""
+    """A long poll, an upload and a WebSocket continue, however long the link is slow.
+
+    The only task takes new requests.
+    """
     lab.deploy("slow", web=service("delayed.example.com") | placed_on(3))
     site = lab.sites("delayed.example.com")[0]
     log = lab.playground.node.log_file

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from orch_consensus.entries import Entry, EntryKind
-from orch_consensus.errors import DataKeyError, DurabilityLost, LogCorrupt
+from orch_consensus.errors import DurabilityLost, EncryptionKeyError, LogCorrupt
 from orch_consensus.keys import Keyring
 from orch_raft.log.durable import DurableLog
 from orch_raft.log.records import HardState, ReceivedMark
@@ -189,7 +189,7 @@ def test_every_bit_flip_is_detected() -> None:
         content[:] = whole
         content[bit // 8] ^= 1 << bit % 8
         before = bytes(content)
-        with pytest.raises((LogCorrupt, DataKeyError)) as caught:
+        with pytest.raises((LogCorrupt, EncryptionKeyError)) as caught:
             make_log(damaged).recover(1)
         assert str(path) in str(caught.value), f"bit {bit}"
         assert bytes(damaged.inode(path).content) == before
@@ -285,7 +285,7 @@ def test_records_moved_between_files_are_refused() -> None:
 def test_wrong_key_is_refused() -> None:
     """A log cannot be read with the wrong key, and the error names the required one."""
     disk, _, _, _ = small_log()
-    with pytest.raises(DataKeyError, match=f"needs data key {KEYS.current_id.hex()}"):
+    with pytest.raises(EncryptionKeyError, match=f"needs encryption key {KEYS.current_id.hex()}"):
         make_log(disk, Keyring.generate()).recover(1)
 
 

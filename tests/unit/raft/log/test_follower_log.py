@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from orch_consensus.entries import Entry
-from orch_consensus.errors import DataKeyError, LogCorrupt
+from orch_consensus.errors import EncryptionKeyError, LogCorrupt
 from orch_raft.log.durable import DurableLog
 from orch_raft.log.records import HardState, ReceivedMark
 from support.raft.sample_log import DIRECTORY, entry, make_disk, make_log
@@ -118,6 +118,6 @@ def test_bit_flips_in_follower_log_are_detected() -> None:
         content = damaged.inode(path).content
         content[:] = whole
         content[bit // 8] ^= 1 << bit % 8
-        with pytest.raises((LogCorrupt, DataKeyError)) as caught:
+        with pytest.raises((LogCorrupt, EncryptionKeyError)) as caught:
             make_log(damaged).read()
         assert str(path) in str(caught.value), f"bit {bit}"

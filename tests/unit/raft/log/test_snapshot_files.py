@@ -8,7 +8,7 @@ from typing import BinaryIO
 import pytest
 
 from orch_consensus.datastore import Member, SnapshotWriter, Suffrage
-from orch_consensus.errors import DataKeyError, DurabilityLost, SnapshotCorrupt
+from orch_consensus.errors import DurabilityLost, EncryptionKeyError, SnapshotCorrupt
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.log.snapshots import SnapshotStore
@@ -138,7 +138,7 @@ def test_every_flipped_bit_is_refused() -> None:
     for bit in range(size * 8):
         damaged = disk.clone()
         damaged.inode(DIRECTORY / name).content[bit // 8] ^= 1 << bit % 8
-        with pytest.raises((SnapshotCorrupt, DataKeyError), match=name):
+        with pytest.raises((SnapshotCorrupt, EncryptionKeyError), match=name):
             load(damaged)
 
 
@@ -169,7 +169,7 @@ def test_a_snapshot_needs_its_key() -> None:
     """A snapshot cannot be read with another key."""
     disk = make_disk()
     save(disk, 10)
-    with pytest.raises(DataKeyError):
+    with pytest.raises(EncryptionKeyError):
         load(disk, Keyring.generate())
 
 

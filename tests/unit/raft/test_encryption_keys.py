@@ -1,4 +1,4 @@
-"""Tests for sealing and rotating the data keys."""
+"""Tests for locking and rotating the data encryption keys."""
 
 import asyncio
 import random
@@ -31,8 +31,8 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
-def test_sealed_directory_needs_unlock_key(tmp_path: Path) -> None:
-    """A sealed directory opens only with its current unlock key, until it is unsealed."""
+def test_locked_directory_needs_unlock_key(tmp_path: Path) -> None:
+    """A locked directory opens only with its current unlock key, until autolock is turned off."""
 
     async def body() -> None:
         directory = tmp_path / "raft"
@@ -45,8 +45,8 @@ def test_sealed_directory_needs_unlock_key(tmp_path: Path) -> None:
         await datastore.propose(b"two", timeout_s=TIMEOUT_S)
         await datastore.stop()
         assert is_locked(directory)
-        sealed = (directory / "data.key").read_text()
-        assert plain.split()[1] not in sealed
+        encrypted = (directory / "data.key").read_text()
+        assert plain.split()[1] not in encrypted
         assert (directory / "data.key").stat().st_mode & 0o777 == 0o600
         for wrong, reason in ((None, "requires the unlock key"), (OTHER, "is incorrect")):
             with pytest.raises(StateLocked, match=reason):
@@ -83,7 +83,7 @@ def test_rotation_retires_old_key(tmp_path: Path) -> None:
         for number in range(50):
             await datastore.propose(b"%d" % number, timeout_s=TIMEOUT_S)
         writes = [asyncio.create_task(datastore.propose(b"more %d" % n, timeout_s=TIMEOUT_S)) for n in range(100)]
-        await datastore.rotate_data_key()
+        await datastore.rotate_encryption_key()
         await asyncio.gather(*writes)
         new = datastore._opened()[0].keyring
         assert len(new.key_ids) == 1
@@ -112,7 +112,7 @@ def test_interrupted_rotation_resumes(tmp_path: Path) -> None:
         await datastore.propose(b"one", timeout_s=TIMEOUT_S)
         await datastore.stop()
         storage, _ = open_storage(directory, options=RaftOptions(), observer=Observer())
-        storage.rotate_data_key()
+        storage.rotate_encryption_key()
         assert storage.has_old_keys
         storage.close()
         machine = CountingMachine()
@@ -163,7 +163,7 @@ def test_key_file_write_is_atomic() -> None:
 
 
 def test_bit_flip_never_yields_wrong_key() -> None:
-    """A bit flip in a sealed key file never produces a wrong key."""
+    """A bit flip in an encrypted key file never produces a wrong key."""
     disk = SimulatedDisk()
     disk.create_directory(DIRECTORY)
     create_key_file(disk, DIRECTORY / "data.key", UNLOCK)
