@@ -1719,7 +1719,7 @@ class ServiceEndpoints(_message.Message):
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
     STACK_NAME_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
-    HAS_STANDBY_PORTS_FIELD_NUMBER: _builtins.int
+    HAS_PENDING_PORTS_FIELD_NUMBER: _builtins.int
     PROTECTED_HOSTS_FIELD_NUMBER: _builtins.int
     ROUTE_OWNER_FIELD_NUMBER: _builtins.int
     IS_STOPPED_FIELD_NUMBER: _builtins.int
@@ -1737,7 +1737,7 @@ class ServiceEndpoints(_message.Message):
     """If it is not 0, the node reports held requests at once."""
     stack_name: _builtins.str
     """For the labels of metrics. Empty outside a stack."""
-    has_standby_ports: _builtins.bool
+    has_pending_ports: _builtins.bool
     """An ingress port is about to pass to this service, or has just left it. All nodes must reach its tasks."""
     route_owner: _builtins.str
     """Identifies the owner of `routes`."""
@@ -1779,14 +1779,14 @@ class ServiceEndpoints(_message.Message):
         idle_after_ms: _builtins.int = ...,
         stack_name: _builtins.str = ...,
         targets: _abc.Mapping[_builtins.int, Global___RevisionTargets] | None = ...,
-        has_standby_ports: _builtins.bool = ...,
+        has_pending_ports: _builtins.bool = ...,
         protected_hosts: _abc.Mapping[_builtins.str, Global___AssignedAccessRules] | None = ...,
         route_owner: _builtins.str = ...,
         is_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "protected_hosts", b"protected_hosts", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "has_pending_ports", b"has_pending_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "protected_hosts", b"protected_hosts", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

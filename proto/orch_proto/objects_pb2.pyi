@@ -1508,11 +1508,11 @@ class RouteOrPort(_message.Message):
 
     ROUTE_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
-    IS_GIVEN_FIELD_NUMBER: _builtins.int
-    IS_STANDBY_FIELD_NUMBER: _builtins.int
-    is_given: _builtins.bool
-    """It is moving to another service of the stack. This one keeps it until that one has succeeded."""
-    is_standby: _builtins.bool
+    IS_MOVING_FIELD_NUMBER: _builtins.int
+    IS_PENDING_FIELD_NUMBER: _builtins.int
+    is_moving: _builtins.bool
+    """It is moving to a new service of the stack. This service keeps it until the new service has succeeded."""
+    is_pending: _builtins.bool
     """Another service serves it at present."""
     @_builtins.property
     def route(self) -> _types_pb2.Route: ...
@@ -1525,12 +1525,12 @@ class RouteOrPort(_message.Message):
         *,
         route: _types_pb2.Route | None = ...,
         port: _types_pb2.PortConfig | None = ...,
-        is_given: _builtins.bool = ...,
-        is_standby: _builtins.bool = ...,
+        is_moving: _builtins.bool = ...,
+        is_pending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_given", b"is_given", "is_standby", b"is_standby", "kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_moving", b"is_moving", "is_pending", b"is_pending", "kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["route", "port"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -2060,7 +2060,7 @@ class RolloutEvaluation(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     FIGURES_FIELD_NUMBER: _builtins.int
-    GIVER_ID_FIELD_NUMBER: _builtins.int
+    OLD_SERVICE_ID_FIELD_NUMBER: _builtins.int
     BASELINE_REQUESTS_FIELD_NUMBER: _builtins.int
     BASELINE_ERRORS_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
@@ -2070,10 +2070,10 @@ class RolloutEvaluation(_message.Message):
     cause: Global___Cause.ValueType
     task_id: _builtins.str
     """The task that first showed the cause. It may have left the history."""
-    giver_id: _builtins.str
+    old_service_id: _builtins.str
     """A new service takes over a route of this one. It cannot succeed until their requests have been compared."""
     baseline_requests: _builtins.int
-    """The recent requests of the stable revision or the giver, and the 5xx answers among them, for the next leader."""
+    """The recent requests of the stable revision or the old service, and the 5xx answers among them, for the next leader."""
     baseline_errors: _builtins.int
     @_builtins.property
     def figures(self) -> Global___RequestFigures:
@@ -2087,13 +2087,13 @@ class RolloutEvaluation(_message.Message):
         cause: Global___Cause.ValueType = ...,
         task_id: _builtins.str = ...,
         figures: Global___RequestFigures | None = ...,
-        giver_id: _builtins.str = ...,
+        old_service_id: _builtins.str = ...,
         baseline_requests: _builtins.int = ...,
         baseline_errors: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["baseline_errors", b"baseline_errors", "baseline_requests", b"baseline_requests", "cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "giver_id", b"giver_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["baseline_errors", b"baseline_errors", "baseline_requests", b"baseline_requests", "cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "old_service_id", b"old_service_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -191,7 +191,7 @@ def service_on_network(
             remotes += (
                 protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
             )
-    has_ingress_ports = service.has_standby_ports or any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
+    has_ingress_ports = service.has_pending_ports or any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
     carries_published_ports = has_ingress_ports and attachment.network_id == service.ingress_network_id
     return protocol.Service(
         id=service.service_id,

@@ -1,7 +1,7 @@
 """Reads the routes and published ports of a service. `orch_manager.releases.routes_and_ports` has the rules.
 
 A service *declares* those in its spec. It *holds* these and those that it keeps from before, and no other owner can
-take them. It *serves* those that it holds, unless it stands by for another service of its stack.
+take them. It *serves* those that it holds, unless they are pending because another service of its stack serves them.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def served_routes(service: Service) -> list[Route]:
     """Returns the routes that lead to a service now."""
     if service.pending_delete:
         return []
-    elsewhere = set(map(route_name, routes_among(each for each in service.routes_and_ports if each.is_standby)))
+    elsewhere = set(map(route_name, routes_among(each for each in service.routes_and_ports if each.is_pending)))
     return [route for route in held_routes(service) if route_name(route) not in elsewhere]
 
 
@@ -61,16 +61,16 @@ def held_ports(service: Service) -> list[PortConfig]:
     return [*service.endpoint.ports, *ports_among(service.routes_and_ports), *service.spec.endpoint.ports]
 
 
-def standby_ports(service: Service) -> list[PortConfig]:
+def pending_ports(service: Service) -> list[PortConfig]:
     """Returns the ports that a service holds, and that another one serves."""
-    return ports_among(each for each in service.routes_and_ports if each.is_standby)
+    return ports_among(each for each in service.routes_and_ports if each.is_pending)
 
 
 def served_ports(service: Service) -> list[PortConfig]:
     """Returns the published ports that lead to a service now."""
     listed = set(map(host_port_of, ports_among(service.routes_and_ports)))
     others = [port for port in service.endpoint.ports if host_port_of(port) not in listed]
-    return others + ports_among(each for each in service.routes_and_ports if not each.is_standby)
+    return others + ports_among(each for each in service.routes_and_ports if not each.is_pending)
 
 
 def numbered_ports(service: Service, declared: Iterable[PortConfig]) -> list[PortConfig]:

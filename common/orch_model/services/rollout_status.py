@@ -92,9 +92,9 @@ def start_evaluation(service: Service, now_ms: int) -> None:
     """Resets a service's rollout status, so that the service is evaluated again. Earlier crashes do not count."""
     service.ClearField("rollout_phase")
     evaluation = objects.RolloutEvaluation(since_unix_ms=now_ms)
-    if service.evaluation.giver_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
-        # The giver may be gone by now, and there is nothing else to compare the requests with.
-        evaluation.giver_id = service.evaluation.giver_id
+    if service.evaluation.old_service_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
+        # The old service may be gone by now, and there is nothing else to compare the requests with.
+        evaluation.old_service_id = service.evaluation.old_service_id
         evaluation.baseline_requests = service.evaluation.baseline_requests
         evaluation.baseline_errors = service.evaluation.baseline_errors
     service.evaluation.CopyFrom(evaluation)
@@ -147,8 +147,8 @@ def _evaluate_slots(inputs: RolloutInputs, desired: int) -> RolloutStatus:
         if awaits_promotion(service) and not unproven:
             return RolloutStatus(objects.ROLLOUT_PHASE_CANARY)
     elif proven >= desired:
-        is_compared_with_giver = service.evaluation.giver_id and not failed
-        if needs_error_rate_analysis(service) or is_compared_with_giver:  # its answers can still fail it
+        is_compared_with_old_service = service.evaluation.old_service_id and not failed
+        if needs_error_rate_analysis(service) or is_compared_with_old_service:  # its answers can still fail it
             return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
         return RolloutStatus(objects.ROLLOUT_PHASE_MONITORED if is_rolling else objects.ROLLOUT_PHASE_SUCCEEDED)

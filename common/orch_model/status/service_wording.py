@@ -326,8 +326,10 @@ def failing_requests(service: Service) -> Finding:
         "has a canary that fails requests" if has_canary(service) else "has a new version that fails requests",
         request_failure(service),
         "Roll back, or deploy a corrected version.",
-        f"orch stack rollback {stack}" if service.evaluation.giver_id else f"orch service rollback {_name(service)}",
-        repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if service.evaluation.giver_id else _rollback(service),
+        f"orch stack rollback {stack}"
+        if service.evaluation.old_service_id
+        else f"orch service rollback {_name(service)}",
+        repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if service.evaluation.old_service_id else _rollback(service),
         since_unix_ms=service.update_status.started_at_unix_ms,
     )
 

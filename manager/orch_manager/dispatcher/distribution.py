@@ -21,7 +21,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
-from orch_model.ingress.routes_and_ports import standby_ports
+from orch_model.ingress.routes_and_ports import pending_ports
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.dispatcher_pb2 import ManagerMessage
 from orch_proto.objects_pb2 import (
@@ -282,7 +282,7 @@ class Distributor:
 
 def _is_removed(service: Service) -> bool:
     """Returns whether a service is being removed, and has no routes or passed ports whose requests could finish."""
-    return service.pending_delete and not takes_requests(service) and not standby_ports(service)
+    return service.pending_delete and not takes_requests(service) and not pending_ports(service)
 
 
 def _is_draining(task: Task | None) -> bool:

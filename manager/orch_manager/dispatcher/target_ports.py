@@ -45,9 +45,9 @@ def add_targets(
     own = {version: _targets(spec.routes, numbered_ports(service, spec.ports)) for version, spec in specs.items()}
     exclusive = {name for version in serving for name in own[version]}
     exclusive.update(port_name(port) for port in header.ports if port.mode == PUBLISH_MODE_HOST)
-    given = [each for each in service.routes_and_ports if each.is_given]
-    # A giver may have no task left that declares the route or port, and nothing else could answer.
-    last_resort = _targets(routes_among(given), ports_among(given))
+    moving = [each for each in service.routes_and_ports if each.is_moving]
+    # An old service may have no task left that declares the route or port, and nothing else could answer.
+    last_resort = _targets(routes_among(moving), ports_among(moving))
     for version, spec in specs.items():
         guessed = last_resort | _by_analogy(usual, own[version])
         found = {name: target for name, target in guessed.items() if name not in exclusive} | own[version]

@@ -114,7 +114,7 @@ class _Count:
     stable_before: Answers
     #: The monotonic time since which the update lacks only the nodes' reports.
     ended_s: float = math.inf
-    #: Since when a successor has had its giver's routes, or 0.
+    #: Since when a new service has had the old service's routes, or 0.
     passed_ms: int = 0
 
 
@@ -133,7 +133,8 @@ class ErrorRateAnalyzer:
         self._period_ms = period_ms
         self._counts: dict[str, _Count] = {}
         self._dirty: set[str] = set()
-        #: When each canary with `promote_after`, or successor, is due. None if it waits for something other than time.
+        #: When each canary with `promote_after`, or new service that takes over a route, is due. None if it waits for
+        #: something other than time.
         self._promotions_ms: dict[str, int | None] = {}
 
     def reset(self, reader: StoreReader) -> None:
@@ -190,11 +191,11 @@ class ErrorRateAnalyzer:
     def _compare(self, reader: StoreReader, service: Service) -> Comparison:
         new, stable = self._traffic.answers(service)
         # A renamed service has no stable revision, so it is compared with the service whose routes it takes over.
-        if giver := reader.get(Service, service.evaluation.giver_id):
-            latest, previous = self._traffic.answers(giver)
-            stable = previous if has_fallback(giver) else latest
-        elif service.evaluation.giver_id:
-            stable = AnswerHistory()  # the giver is gone, so its stored figures count
+        if old_service := reader.get(Service, service.evaluation.old_service_id):
+            latest, previous = self._traffic.answers(old_service)
+            stable = previous if has_fallback(old_service) else latest
+        elif service.evaluation.old_service_id:
+            stable = AnswerHistory()  # the old service is gone, so its stored figures count
         update = (*compared_versions(service), service.update_status.started_at_unix_ms)
         count = self._counts.get(service.id)
         if count is None or count.update != update:
@@ -224,18 +225,21 @@ class ErrorRateAnalyzer:
             edited.evaluation.baseline_requests = baseline.requests
             edited.evaluation.baseline_errors = baseline.errors
             transaction.stage(edited)  # which queues it again
-        elif service.evaluation.giver_id:
+        elif service.evaluation.old_service_id:
             self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
         elif _promotes_itself(service):
             self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
 
     def _accept_if_due(self, transaction: Transaction, service: Service, comparison: Comparison) -> int | None:
-        """Lets a successor succeed once it has had its routes for the monitor period. Returns when to try again."""
+        """Lets a new service succeed once it has had the old routes for the monitor period.
+
+        Returns when to try again.
+        """
         count = self._counts[service.id]
         now_ms = transaction.now_unix_ms
-        is_standing_by = any(each.is_standby for each in service.routes_and_ports)
-        # If the giver has stopped first, the routes pass before any task can answer.
-        if is_standing_by or (comparison.baseline() is not None and _lacks_serving_task(transaction, service)):
+        is_pending = any(each.is_pending for each in service.routes_and_ports)
+        # If the old service has stopped first, the routes pass before any task can answer.
+        if is_pending or (comparison.baseline() is not None and _lacks_serving_task(transaction, service)):
             count.passed_ms = 0
             count.ended_s = math.inf
             return None
@@ -247,7 +251,7 @@ class ErrorRateAnalyzer:
             if self.awaits_reports(transaction, service):
                 return now_ms + self._period_ms()
         edited = copy_of(service)
-        edited.evaluation.giver_id = ""
+        edited.evaluation.old_service_id = ""
         transaction.stage(edited)
         return None
 
@@ -266,8 +270,8 @@ class ErrorRateAnalyzer:
 def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     """Returns until when a new leader leaves the requests to the stable tasks, so that it has some to compare with."""
     evaluation = service.evaluation
-    # An earlier leader has counted the requests of a service that is older than this one, or of the giver.
-    is_inherited = evaluation.giver_id or (
+    # An earlier leader has counted the requests of a service that is older than this one, or of the old service.
+    is_inherited = evaluation.old_service_id or (
         needs_error_rate_analysis(service) and service.meta.created_at_unix_ms <= leader_since_ms
     )
     if not is_inherited or evaluation.baseline_requests:
@@ -283,7 +287,7 @@ def _lacks_serving_task(reader: StoreReader, service: Service) -> bool:
 def _is_analyzed(service: Service) -> bool:
     if is_stopped(service):
         return False
-    if service.evaluation.giver_id:
+    if service.evaluation.old_service_id:
         return not service.pending_delete
     return needs_error_rate_analysis(service) or (has_new_revision(service) and _promotes_itself(service))
 

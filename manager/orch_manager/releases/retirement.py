@@ -39,7 +39,7 @@ def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
 def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:
     """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
     #: By exclusive use, who takes it over.
-    successors: dict[str, str] = {}
+    new_services: dict[str, str] = {}
     pod_versions: dict[str, int] = {}
     #: By the name of a sidecar's former target, why its pods would be incomplete.
     deserted: dict[str, str] = {}
@@ -48,10 +48,10 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         deserted.update(_deserted_targets(service, reader.get(Service, service.id) or Service()))
         # What two services have shared before, they can keep sharing.
         before = _present_uses(reader.get(Service, service.id))
-        successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
+        new_services |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
         if service.spec.endpoint.routes:
-            successors[_ROUTE_PORTS] = "the cluster's proxy"
-    ordered = sorted(f"{use}/" for use in successors)
+            new_services[_ROUTE_PORTS] = "the cluster's proxy"
+    ordered = sorted(f"{use}/" for use in new_services)
     reasons: dict[str, str] = {}
     for service in pruned:
         held = _exclusive_uses(service.spec)
@@ -62,11 +62,11 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
             held.add(_ROUTE_PORTS)
         target = sidecar_target(service.spec.task)
         if pod_versions.get(target, pod_version(service)) != pod_version(service):
-            held.discard(_place_in_pod(target))  # it stays in the old pods, and its successor joins the new ones
+            held.discard(_place_in_pod(target))  # it stays in the old pods, and the new service joins the new ones
         if name_of(service) in deserted:
             reasons[service.id] = deserted[name_of(service)]
-        if use := min(_clashes(held, successors, ordered), default=""):
-            reasons[service.id] = f"{successors[use]} takes over {use}"
+        if use := min(_clashes(held, new_services, ordered), default=""):
+            reasons[service.id] = f"{new_services[use]} takes over {use}"
             for member in pod_services(reader, service):
                 reasons.setdefault(member.id, f"it is in a pod with {name_of(service)}")
     return reasons
@@ -110,7 +110,7 @@ def _place_in_pod(target: str) -> str:
 
 
 def _exclusive_uses(spec: ServiceSpec) -> set[str]:
-    """Names what a service cannot share with its successor."""
+    """Names what a service cannot share with the service that replaces it."""
     uses = {f"volume {source}" for source in written_sources(spec)}
     for port in spec.endpoint.ports:
         if port.mode == PUBLISH_MODE_HOST and port.published_port:

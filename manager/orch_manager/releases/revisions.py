@@ -88,7 +88,7 @@ def _counts_as_succeeded(service: Service) -> bool:
         return True  # all its tasks have lasted, and Docker's client has reported success
     if sidecar_target(service.spec.task) and pod_version(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
-    if service.evaluation.giver_id or any(each.is_standby for each in service.routes_and_ports):
+    if service.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
         return False  # the service that it is to succeed has the stable revision
     is_first = not service.HasField("previous") or effects.is_same_task_spec(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from orch_manager.releases.completed_work import skip_run
 from orch_manager.releases.kept_access_rules import keep_access_rules
 from orch_manager.releases.revisions import return_to_stable
-from orch_manager.releases.routes_and_ports import keep_routes_and_ports, restore_given_targets
+from orch_manager.releases.routes_and_ports import keep_routes_and_ports, restore_moving_targets
 from orch_manager.state.containers import taken_ports
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import fit_restored_routes, note_last_route
@@ -109,7 +109,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     status.completed_at_unix_ms = 0
     status.is_automatic_rollback = True
     keep_routes_and_ports(edited, service)
-    restore_given_targets(edited, service.previous.spec)
+    restore_moving_targets(edited, service.previous.spec)
     return edited
 
 

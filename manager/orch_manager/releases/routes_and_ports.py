@@ -1,26 +1,26 @@
 """Decides how long a service keeps a route or a published port, and when that passes to another service.
 
-If routes and published ports followed the spec at once, renaming `web` to `site` would
-send all requests to a service that has yet to start, and may never work. So a service *declares* routes and ports in
-its spec, and *lists* the exceptions in `Service.routes_and_ports`: those that it keeps without declaring, and those
-that it shares.
+If routes and published ports followed the spec at once, renaming `web` to `site` would send all requests to a service
+that has yet to start, and may never work. So a service *declares* routes and ports in its spec, and *lists* the
+exceptions in `Service.routes_and_ports`: those that it keeps without declaring, and those that it shares.
 
 Between the revisions of one service, what only the previous one declares stays until the rollout has ended.
 
 Between the services of a stack, a deploy begins a move (`move_routes_and_ports`), and `RouteAndPortMover` completes it:
 
-- Several services can *hold* a route or port, by declaring or listing it. Exactly one serves it, and the others stand
-  by.
-- The *successor*, which declares it, gets it once all its tasks work. It returns to a *giver* if that rollout fails.
-- The givers let go when the successor has succeeded, or when a deploy leaves the route or port out.
+- Several services can *hold* a route or port, by declaring or listing it. Exactly one serves it. For the others,
+  it is *pending*.
+- The *new service*, which declares it, gets the traffic once all its tasks work. The traffic switches back to an
+  *old service* if that rollout fails.
+- The old services give it up when the new service has succeeded, or when a deploy leaves the route or port out.
 
 For example, a deploy moves a route from `web` to `site`:
 
-    when                     `web` (giver) lists it as   `site` (successor) lists it as   requests go to
-    after the deploy         given                       standby                          web
-    all tasks of site work   given, standby              -                                site
-    then, if site fails      given                       standby                          web
-    or, if site succeeds     -                           -                                site
+    when                     `web` (old) lists it as   `site` (new) lists it as   requests go to
+    after the deploy         moving                    pending                    web
+    all tasks of site work   moving, pending           -                          site
+    then, if site fails      moving                    pending                    web
+    or, if site succeeds     -                         -                          site
 """
 
 from __future__ import annotations
@@ -80,10 +80,10 @@ def _can_move(route_or_port: RouteOrPort) -> bool:
     return route_or_port.port.mode != PUBLISH_MODE_HOST
 
 
-def _is_moving(listed: RouteOrPort, *, is_declared: bool) -> bool:
+def _is_part_of_move(listed: RouteOrPort, *, is_declared: bool) -> bool:
     """Returns whether a service lists a route or port for a move between services, which outlasts its own rollouts."""
-    is_awaited = listed.is_standby and is_declared
-    return listed.is_given or is_awaited
+    is_awaited = listed.is_pending and is_declared
+    return listed.is_moving or is_awaited
 
 
 def _store(service: Service, routes_and_ports: dict[_Key, RouteOrPort]) -> None:
@@ -102,7 +102,7 @@ def keep_routes_and_ports(edited: Service, service: Service) -> None:
     """
     declared = _declared(service, edited.spec)
     listed = _by_key(service.routes_and_ports)
-    kept = {key: each for key, each in listed.items() if _is_moving(each, is_declared=key in declared)}
+    kept = {key: each for key, each in listed.items() if _is_part_of_move(each, is_declared=key in declared)}
     if edited.update_status.state in UNFINISHED:
         served = _served(service)
         dropped = _not_replaced(_declared(service, edited.previous.spec), declared, service.id)
@@ -115,7 +115,7 @@ def keep_routes_and_ports(edited: Service, service: Service) -> None:
                 # port must lead to the old tasks, and the served one may have a new revision's target or host mode.
                 kept.setdefault(key, RouteOrPort(route=served[key].route) if each.HasField("route") else each)
     _store(edited, kept)
-    returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}
+    returned = {key: each for key, each in listed.items() if key in declared and not each.is_pending}
     _keep_ports_open(edited, service, returned)
 
 
@@ -149,12 +149,12 @@ def _not_replaced(
     return remaining
 
 
-def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
-    """Leads what a giver still holds to the ports of the revision that it has returned to, which is `spec`."""
+def restore_moving_targets(edited: Service, spec: ServiceSpec) -> None:
+    """Leads what an old service still holds to the ports of the revision that it has returned to, which is `spec`."""
     restored = _declared(edited, spec)
     listed = _by_key(edited.routes_and_ports)
     for key, held in listed.items():
-        if not held.is_given or key not in restored:
+        if not held.is_moving or key not in restored:
             continue
         if held.route.port and restored[key].route.port:  # a redirect has no port
             held.route.port = restored[key].route.port
@@ -170,7 +170,7 @@ def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
 class _Holder:
     """A service while its routes and ports are assigned.
 
-    `listed` and `giver_id` are edited, and stored if they change.
+    `listed` and `old_service_id` are edited, and stored if they change.
     """
 
     def __init__(self, reader: StoreReader, service: Service, now_ms: int, leader_since_ms: int) -> None:
@@ -181,7 +181,7 @@ class _Holder:
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.routes_and_ports)
         #: The service with whose answers this one's are compared (see `http_errors`).
-        self.giver_id = service.evaluation.giver_id
+        self.old_service_id = service.evaluation.old_service_id
         self.is_leaving = is_leaving(service)
         self.has_succeeded = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED
 
@@ -225,23 +225,23 @@ class _Holder:
         since_ms = max((task.running_since_unix_ms for task in self._tasks), default=0)
         return max(since_ms + monitor_period_ms(self.service), self._not_before_ms)
 
-    def stands_by(self, key: _Key) -> bool:
-        return key in self.listed and self.listed[key].is_standby
+    def is_pending(self, key: _Key) -> bool:
+        return key in self.listed and self.listed[key].is_pending
 
     def rank(self, key: _Key) -> tuple[bool, ...]:
-        """Orders the givers of a route or port. The highest serves it.
+        """Orders the old services of a route or port. The highest serves it.
 
-        Each criterion breaks the ties of those above. There are several givers if a deploy has replaced an earlier
-        successor.
+        Each criterion breaks the ties of those above. There are several old services if a deploy has replaced an
+        earlier new service.
         """
-        is_given = key in self.listed and self.listed[key].is_given
+        is_moving = key in self.listed and self.listed[key].is_moving
         has_worked = self.service.HasField("stable_revision")
         return (
             not self.service.pending_delete,  # its tasks will stay
             self.can_answer,  # requests would not fail
-            is_given,  # it holds the route or port for this move
-            has_worked,  # unlike a successor that never succeeded
-            not self.stands_by(key),  # among equals, the route or port stays where it is
+            is_moving,  # it holds the route or port for this move
+            has_worked,  # unlike a new service that never succeeded
+            not self.is_pending(key),  # among equals, the route or port stays where it is
         )
 
     def entry(self, key: _Key) -> RouteOrPort:
@@ -253,73 +253,77 @@ class _Holder:
     def end_moves(self, wanted: set[_Key]) -> None:
         """Ends the moves of the routes and ports that a deploy leaves out. `wanted` has those that it declares."""
         for key in self.listed.keys() - wanted:
-            self.listed[key].is_given = False
+            self.listed[key].is_moving = False
             if key not in self.declared and key not in self.stable_routes_and_ports:
                 del self.listed[key]
 
     def begin_moves(self, wanted: set[_Key], before: Service) -> None:
-        """Makes this the giver of what it served before a deploy, and another service declares now."""
+        """Makes this the old service of what it served before a deploy, and another service declares now."""
         for key, each in _served(before).items():
-            has_successor = key in wanted and key not in self.declared
-            if has_successor and _can_move(each):
-                self.listed.setdefault(key, each).is_given = True
+            has_new_service = key in wanted and key not in self.declared
+            if has_new_service and _can_move(each):
+                self.listed.setdefault(key, each).is_moving = True
 
-    def compare_with(self, giver_id: str, key: _Key) -> None:
-        """A new service has no stable revision to compare its answers with, so it is compared with its first giver."""
+    def compare_with(self, old_service_id: str, key: _Key) -> None:
+        """A new service has no stable revision, so its error rate is compared with that of the first old service."""
         if self.declared[key].route.port and not self.service.HasField("stable_revision"):
-            self.giver_id = self.giver_id or giver_id
+            self.old_service_id = self.old_service_id or old_service_id
 
     def drop_expired(self) -> None:
         """Drops what was kept for the previous revision, once the rollout has ended."""
         if self.service.update_status.state not in UNFINISHED:
             for key, each in list(self.listed.items()):
-                if not _is_moving(each, is_declared=key in self.declared):
+                if not _is_part_of_move(each, is_declared=key in self.declared):
                     del self.listed[key]
 
 
-def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> _Holder | None:
+def _server(key: _Key, new_service: _Holder | None, old_services: Sequence[_Holder]) -> _Holder | None:
     """Chooses the holder that serves a route or port."""
-    giver = max(givers, key=lambda each: each.rank(key), default=None)
-    if giver is None or successor is None:
-        return giver or successor
-    works = successor.has_succeeded or successor.is_ready
-    if works or giver.service.pending_delete:
-        return successor
-    if not successor.can_answer:
-        return giver
-    if not giver.can_answer:
-        return successor  # an unproven task is better than none
-    # Both can answer. Once it has passed, a route or port returns only from a failing new revision that has brought it.
-    has_passed = all(each.stands_by(key) for each in givers)
-    must_return = successor.is_failing and key not in successor.stable_routes_and_ports
-    return successor if has_passed and not must_return else giver
+    old_service = max(old_services, key=lambda each: each.rank(key), default=None)
+    if old_service is None or new_service is None:
+        return old_service or new_service
+    works = new_service.has_succeeded or new_service.is_ready
+    if works or old_service.service.pending_delete:
+        return new_service
+    if not new_service.can_answer:
+        return old_service
+    if not old_service.can_answer:
+        return new_service  # an unproven task is better than none
+    # Both can answer. Once the traffic has switched, it switches back only from a failing new revision that has added
+    # the route or port.
+    traffic_has_switched = all(each.is_pending(key) for each in old_services)
+    must_switch_back = new_service.is_failing and key not in new_service.stable_routes_and_ports
+    return new_service if traffic_has_switched and not must_switch_back else old_service
 
 
 def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
-    """Records in each holder of a route or port whether it serves, stands by or lets go. See the example at the top."""
-    successor = next((each for each in holders if key in each.declared and not each.is_leaving), None)
-    givers = [each for each in holders if each is not successor]
-    server = _server(key, successor, givers)
-    is_move_over = successor is not None and successor.has_succeeded
-    for giver in givers:
-        # A giver that is leaving still declares the route or port, and would serve it again without its record.
-        if is_move_over and key not in giver.declared:
-            del giver.listed[key]
-        elif len(holders) > 1 or key in giver.listed:
-            entry = giver.entry(key)
-            entry.is_standby = giver is not server
-            entry.is_given |= successor is not None
-    if successor is not None:
-        _assign_successor(key, successor, server)
+    """Records in each holder of a route or port whether it is served, pending or given up.
+
+    See the example at the top.
+    """
+    new_service = next((each for each in holders if key in each.declared and not each.is_leaving), None)
+    old_services = [each for each in holders if each is not new_service]
+    server = _server(key, new_service, old_services)
+    is_move_over = new_service is not None and new_service.has_succeeded
+    for old_service in old_services:
+        # An old service that is leaving still declares the route or port, and would serve it again without its record.
+        if is_move_over and key not in old_service.declared:
+            del old_service.listed[key]
+        elif len(holders) > 1 or key in old_service.listed:
+            entry = old_service.entry(key)
+            entry.is_pending = old_service is not server
+            entry.is_moving |= new_service is not None
+    if new_service is not None:
+        _assign_new_service(key, new_service, server)
 
 
-def _assign_successor(key: _Key, successor: _Holder, server: _Holder | None) -> None:
-    """Makes a successor stand by while a giver serves, and ends that when its turn has come."""
-    if server is not None and server is not successor:
-        successor.entry(key).is_standby = True
-        successor.compare_with(server.service.id, key)
-    elif _can_move(successor.declared[key]):
-        successor.listed.pop(key, None)  # to serve what it declares, it needs no record
+def _assign_new_service(key: _Key, new_service: _Holder, server: _Holder | None) -> None:
+    """Marks a new service's route or port as pending while an old service serves it, and clears the mark afterwards."""
+    if server is not None and server is not new_service:
+        new_service.entry(key).is_pending = True
+        new_service.compare_with(server.service.id, key)
+    elif _can_move(new_service.declared[key]):
+        new_service.listed.pop(key, None)  # to serve what it declares, it needs no record
 
 
 def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
@@ -337,11 +341,11 @@ def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
     for holder in holders:
         if (
             holder.listed != _by_key(holder.service.routes_and_ports)
-            or holder.giver_id != holder.service.evaluation.giver_id
+            or holder.old_service_id != holder.service.evaluation.old_service_id
         ):
             edited = copy_of(holder.service)
             _store(edited, holder.listed)
-            edited.evaluation.giver_id = holder.giver_id
+            edited.evaluation.old_service_id = holder.old_service_id
             if not edited.pending_delete:
                 note_last_route(edited, holder.service, now_ms)
             changed.append(edited)
@@ -357,17 +361,20 @@ def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int, lead
 
 
 def _compare_with_removed(holders: Sequence[_Holder], before: Mapping[str, Service]) -> None:
-    """Finds the givers that a deploy stops first. Their successors never stand by, but are evaluated all the same."""
-    giver_ids: dict[_Key, str] = {}
+    """Finds the old services that a deploy stops first.
+
+    The new services get the routes at once, but their error rates are still compared.
+    """
+    old_service_ids: dict[_Key, str] = {}
     for holder in holders:
         old = before.get(holder.service.id, Service())
         is_removed_now = holder.service.pending_delete and not old.pending_delete
         if is_removed_now and old.HasField("stable_revision"):
-            giver_ids.update(dict.fromkeys(_served(old), old.id))
+            old_service_ids.update(dict.fromkeys(_served(old), old.id))
     for holder in holders:
         for key in holder.declared:
-            if key in giver_ids and not holder.is_leaving:
-                holder.compare_with(giver_ids[key], key)
+            if key in old_service_ids and not holder.is_leaving:
+                holder.compare_with(old_service_ids[key], key)
 
 
 def move_routes_and_ports(
@@ -402,7 +409,7 @@ class RouteAndPortMover:
         #: The groups in which a service lists routes and ports or retires. A group is a stack, or a service outside
         #: any.
         self._watched: set[str] = set()
-        #: The groups in which a service stands by, each with when one may become ready. Only there do tasks matter.
+        #: The groups with a pending route or port, each with when one may become ready. Only there do tasks matter.
         self._moving: dict[str, int | None] = {}
         self._dirty: set[str] = set()
 
@@ -452,7 +459,7 @@ class RouteAndPortMover:
         for service in _settled(holders, now_ms):
             transaction.stage(service)
         # A task without a health check becomes ready by lasting, which no change announces.
-        times_ms = [holder.lasts_at_ms for holder in holders if any(map(holder.stands_by, holder.listed))]
+        times_ms = [holder.lasts_at_ms for holder in holders if any(map(holder.is_pending, holder.listed))]
         if times_ms:
             self._moving[group_id] = min((at_ms for at_ms in times_ms if at_ms > now_ms), default=None)
 

@@ -120,7 +120,7 @@ def _displaces_others(reader: StoreReader, service: Service) -> bool:
     if not service.stack_id:
         return False
     for other in reader.find(Service, stack_id=service.stack_id):
-        if other.is_retiring or any(each.is_given for each in other.routes_and_ports):
+        if other.is_retiring or any(each.is_moving for each in other.routes_and_ports):
             return True
     return False
 

@@ -55,7 +55,7 @@ def member_examples(reader: StoreReader, task: Task) -> Iterator[Task]:
 def running_members(reader: StoreReader, main: Service) -> list[Service]:
     """Returns the services of a pod, like `pod_services`.
 
-    A retiring main service also keeps the sidecars that its successor has taken over.
+    A retiring main service also keeps the sidecars that its replacement has taken over.
     """
     members = pod_services(reader, main)
     if not any(each.is_retiring for each in members):

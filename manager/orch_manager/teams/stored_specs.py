@@ -48,11 +48,11 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     if not isinstance(item, Service):
         return list(permissions.excesses(item.spec))
     found = [excess for spec in active_specs(item) for excess in permissions.excesses(spec)]
-    given = [each for each in item.routes_and_ports if each.is_given]
-    if given or item.protected_hosts:
+    moving = [each for each in item.routes_and_ports if each.is_moving]
+    if moving or item.protected_hosts:
         spec = copy_spec(item.spec)
         spec.endpoint.CopyFrom(
-            EndpointSpec(routes=routes_among(given) + access_rules_as_routes(item), ports=ports_among(given))
+            EndpointSpec(routes=routes_among(moving) + access_rules_as_routes(item), ports=ports_among(moving))
         )
         found += permissions.excesses(spec)
     earlier = (task for task in active_templates(reader, item) if task != item.spec.task)

@@ -245,12 +245,12 @@ def test_a_port_passes_from_one_service_to_another(lab: Lab, net: NetworkClient)
 
     async def scenario() -> None:
         agent = Agent(lab)
-        successor = ServiceEndpoints(service_id="new", name="new")
-        successor.networks.add(network_id=FRONT.id).endpoints.add(task_id="t", node_id="node", address="10.0.1.5")
+        new_service = ServiceEndpoints(service_id="new", name="new")
+        new_service.networks.add(network_id=FRONT.id).endpoints.add(task_id="t", node_id="node", address="10.0.1.5")
         publish(agent.web, range(8080, 8081))
-        publish(successor, range(8080, 8081))
+        publish(new_service, range(8080, 8081))
         agent.assign()
-        held = AssignedObjects(networks={FRONT.id: agent.network}, services={"web": agent.web, "new": successor})
+        held = AssignedObjects(networks={FRONT.id: agent.network}, services={"web": agent.web, "new": new_service})
         async with agent.running():
             await agent.expect_web(net)
             for changed in ("new", "web"):

@@ -45,7 +45,7 @@ def running(cluster: Cluster, name: str) -> list[list[str]]:
 @pytest.mark.parametrize(
     ("old", "new", "was_stopped"),
     [(VOLUME, VOLUME, True), (bind("/srv/db"), bind("/srv/db/"), False), (bind("/srv/db/16"), bind("/srv/db"), False)],
-    ids=["stopped successor", "trailing slash", "parent directory"],
+    ids=["stopped new service", "trailing slash", "parent directory"],
 )
 def test_a_pruned_writer_stops_first(old: str, new: str, *, was_stopped: bool) -> None:
     async def scenario() -> None:

@@ -196,7 +196,7 @@ def test_routes_and_ports_pass_only_to_a_service_that_works(action: str) -> None
 
 
 def test_a_renamed_service_takes_over_when_it_works() -> None:
-    """Routes and ports return from a successor that has crashed, and pass to the next one."""
+    """Routes and ports return from a new service that has crashed, and pass to the next one."""
 
     async def scenario() -> None:
         async with running(web=site(1)) as shop:
@@ -213,7 +213,7 @@ def test_a_renamed_service_takes_over_when_it_works() -> None:
     run(scenario())
 
 
-def test_a_renamed_service_is_evaluated_by_the_requests_of_its_giver() -> None:
+def test_a_renamed_service_is_evaluated_by_the_requests_of_the_old_service() -> None:
     """Its health check passes. The next one has none."""
 
     async def scenario() -> None:

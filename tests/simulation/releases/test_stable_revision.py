@@ -89,7 +89,7 @@ def test_a_lost_node_does_not_let_an_untried_version_take_the_last_replica() -> 
 
 
 @pytest.mark.parametrize("first", ["answers 500", "crashes"])
-def test_each_attempt_of_a_successor_is_compared_with_the_giver_that_stopped_first(first: Program) -> None:
+def test_each_attempt_of_a_new_service_is_compared_with_the_old_one_that_stopped_first(first: Program) -> None:
     shape = Shape(replicas=1, order="stop-first", route=True, volume=True)
     story = play(shape, Deploy(), Deploy(first, rename=True), Deploy("answers 500"), Deploy())
     assert [step.result.status for step in story.steps] == ["done", "failed", "failed", "done"]

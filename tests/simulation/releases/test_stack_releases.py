@@ -48,7 +48,7 @@ def names(cluster: Cluster) -> set[str]:
     return {each.spec.annotations.name for each in cluster.store.all(Service)}
 
 
-def test_a_retiring_service_outlives_its_failed_successor() -> None:
+def test_a_retiring_service_outlives_the_failed_new_service() -> None:
     """It heals with its pruned secret and network, and a rollback takes it back with its tasks."""
 
     async def scenario() -> None:
@@ -67,7 +67,7 @@ def test_a_retiring_service_outlives_its_failed_successor() -> None:
 
 
 @pytest.mark.parametrize("need", ["volume", "host port", "resources", "address", "scheduled runs"])
-def test_a_service_stops_first_if_its_successor_needs_that(need: str) -> None:
+def test_a_service_stops_first_if_the_new_service_needs_that(need: str) -> None:
     fields = {
         "volume": VOLUME,
         "host port": HOST_PORT,

@@ -145,7 +145,7 @@ async def test_a_write_that_declares_nothing_opens_nothing(world: World) -> None
 
 
 @simulated
-async def test_a_pruned_service_follows_its_successor(world: World) -> None:
+async def test_a_pruned_service_follows_the_new_service(world: World) -> None:
     """It still serves, and an update of its outdated spec declares nothing."""
     await world.deploy(web=web("a.test"))
     await world.settle()
@@ -379,13 +379,13 @@ async def test_a_covered_host_follows_its_wildcard(world: World) -> None:
 
 
 @simulated
-async def test_a_host_stays_protected_while_its_only_holder_stands_by(world: World) -> None:
-    """The successor gets the route of a removed giver only in a later transaction."""
+async def test_a_host_stays_protected_while_its_only_route_is_pending(world: World) -> None:
+    """The new service gets the route of a removed service only in a later transaction."""
 
-    def remove_giver(transaction: Transaction) -> list[str]:
-        giver = transaction.edit(Service, transaction.find(Service, name="shop_old")[0].id)
-        giver.pending_delete = True
-        transaction.update(giver)
+    def remove_old_service(transaction: Transaction) -> list[str]:
+        old_service = transaction.edit(Service, transaction.find(Service, name="shop_old")[0].id)
+        old_service.pending_delete = True
+        transaction.update(old_service)
         settle_access_rules(transaction)
         return list(transaction.find(Service, name="shop_web")[0].wildcard_served_hosts)
 
@@ -393,7 +393,7 @@ async def test_a_host_stays_protected_while_its_only_holder_stands_by(world: Wor
     await deploy(old=web(BELOW))
     await world.settle()
     await deploy(new=web(BELOW, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
-    assert await world.cluster.store.update(remove_giver, reason="test") == ["a.x.localhost"]
+    assert await world.cluster.store.update(remove_old_service, reason="test") == ["a.x.localhost"]
     await asyncio.sleep(10)
     assert assigned(world) == {"*": "", "a": "ann:one"}
     assert len(holders(world.cluster.store, "a.x.localhost")) == 1

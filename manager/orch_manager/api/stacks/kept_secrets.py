@@ -22,7 +22,7 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
     kept = set(release.secret_ids) if keep_secrets else set()
     certified = {
         route.host: route
-        # A successor's certificate comes last, and wins.
+        # A new service's certificate comes last, and wins.
         for service in sorted(reader.find(Service, stack_id=stack_id), key=lambda service: not service.is_retiring)
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete

@@ -139,7 +139,7 @@ def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
     tasks = reader.find(Task, service_id=target.id) if target and is_usable else ()
     former = None if keeps_sidecar_target(context.service) else target_service(reader, context.service.previous.spec)
     if former is not None and former.is_retiring and former.team == context.service.team:
-        tasks = [*tasks, *reader.find(Task, service_id=former.id)]  # it serves until its successor has succeeded
+        tasks = [*tasks, *reader.find(Task, service_id=former.id)]  # it serves until the new service has succeeded
     return pods.decide(context, tasks)
 
 

@@ -164,7 +164,7 @@ def _has_nothing_to_start(story: Story) -> bool:
     return has_failed_start and (has_newer_data or "succeeded" not in story.now.history.values())
 
 
-def _has_stopped_for_successor(story: Story) -> bool:
+def _has_stopped_for_new_service(story: Story) -> bool:
     """Returns whether a faulty release has renamed a site that holds a volume, and has said that it stops first."""
     was_told = any("stops first" in step.result.text for step in story.recent)
     return story.shape.volume and was_told and not story.last.file.is_good
@@ -173,7 +173,7 @@ def _has_stopped_for_successor(story: Story) -> bool:
 def keeps_serving(story: Story) -> Iterator[str]:
     """What answered before an operation still answers once things have settled."""
     lost = story.before.answering - story.now.answering
-    excuses = (_has_given_way, _has_stopped_for_successor, _has_nowhere_to_run, _has_nothing_to_start)
+    excuses = (_has_given_way, _has_stopped_for_new_service, _has_nowhere_to_run, _has_nothing_to_start)
     is_excused = any(excuse(story) for excuse in excuses)
     if lost and story.now.good_sites:
         yield f"the {min(lost)} is dead beside good tasks"

@@ -60,7 +60,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(),
         Deploy("answers 500", atomic=True, unattended=True),
     ),
-    "global-successor-has-no-node": (
+    "global-new-service-has-no-node": (
         Shape(replicas="global", route=True, pod=True),
         Deploy(),
         Deploy("unplaceable", rename=True),
@@ -87,7 +87,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         ToggleProxyProtocol(),
         LoseNode(0),
     ),
-    "new-leader-accepts-failing-successor": (
+    "new-leader-accepts-failing-new-service": (
         Shape(route=True),
         Deploy(),
         Deploy("answers 500", rename=True, atomic=True, unattended=True),
@@ -99,7 +99,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
     ),
     "canary-stops-scheduled-job": (Shape(canary=True, schedule=True), Deploy(), Deploy(), RunJob()),
     "rollback-waits-for-old-migration": (Shape(migration="job"), Deploy(), Deploy(), RollBackStack()),
-    "route-leaves-before-successor-runs": (
+    "route-leaves-before-new-service-runs": (
         Shape(route=True, failure_action="rollback"),
         Deploy(),
         Deploy("crashes", rename=True),
@@ -215,7 +215,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(),
         Deploy("crashes late", rename=True),
     ),
-    "unproven-successor-counts-as-stable": (
+    "unproven-new-service-counts-as-stable": (
         Shape(route=True, canary=True, health_check=False),
         Deploy(),
         Deploy(hurry=True, rename=True),
@@ -369,7 +369,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         LoseNode(hurry=True, node=0),
         RollBackService(),
     ),
-    "successor-that-takes-a-volume-fails-requests": (
+    "new-service-that-takes-a-volume-fails-requests": (
         Shape(replicas=1, order="stop-first", failure_action="rollback", health_check=False, route=True, volume=True),
         Deploy(),
         Deploy(program="answers 500", rename=True, atomic=True),

@@ -265,7 +265,7 @@ def test_a_start_waits_only_for_a_migration_that_is_making_progress(
 def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
     phase: objects.RolloutPhase.ValueType, *, waits: bool
 ) -> None:
-    """Its successor does not work, so nothing else would serve."""
+    """The new service does not work, so nothing else would serve."""
     web = starting()
     web.stack_id, web.is_retiring = "shop", True
     state = state_of(web, Stack(id="shop", current={"phase": phase}))

@@ -95,13 +95,13 @@ def test_a_renamed_service_is_compared_with_the_stable_service_that_stops_for_it
     new, removed = Service(id="new", stack_id="shop", spec=spec), deepcopy(old)
     removed.pending_delete = True
     move_routes_and_ports(state_of(old), "shop", [removed, new], 1)
-    assert new.evaluation.giver_id == compared_with
+    assert new.evaluation.old_service_id == compared_with
 
 
 def test_a_service_that_hands_over_its_last_route_gets_time_to_finish_its_requests() -> None:
     """Its tasks stay reachable for a while, counted from the moment at which the other service has taken the route."""
     route = {"host": "shop.test", "port": 80}
-    old = Service(id="old", stack_id="shop", routes_and_ports=[{"route": route, "is_given": True}])
+    old = Service(id="old", stack_id="shop", routes_and_ports=[{"route": route, "is_moving": True}])
     new = Service(
         id="new", stack_id="shop", spec={"endpoint": {"routes": [route]}}, rollout_phase=ROLLOUT_PHASE_SUCCEEDED
     )
