@@ -226,7 +226,7 @@ class Nodes(Objects[Node]):
         The join token for workers is then replaced. With `if_down`, even `force` removes no node that is up.
 
         Raises:
-            FailedPrecondition: the node is not down, is a manager or holds data that is needed, and `force` is not set.
+            FailedPrecondition: the node is not down, is a manager or has data that is needed, and `force` is not set.
         """
         response = await self._remove(await self._resolve_self(reference), force=force, rejoin=rejoin, if_down=if_down)
         return tuple(response.warnings)

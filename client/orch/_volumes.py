@@ -93,7 +93,7 @@ class Volumes:
         labels: Mapping[str, str] | None = None,
         options: Mapping[str, str] | None = None,
         node: str = "",
-        holds_data: bool = True,
+        has_data: bool = True,
     ) -> LocalVolume:
         """Creates a volume on a node unless it exists, and returns it.
 
@@ -103,7 +103,7 @@ class Volumes:
             labels: its labels.
             options: ``type``, ``device`` and ``o``, to mount a file system such as NFS.
             node: the node. The default is the manager's.
-            holds_data: with `node`, this copy counts as the volume's data, so tasks that mount it run there.
+            has_data: with `node`, this copy counts as the volume's data, so tasks that mount it run there.
 
         Raises:
             InvalidArgument: the name, the driver or an option is invalid.
@@ -116,7 +116,7 @@ class Volumes:
         if not name:
             name = os.urandom(32).hex()
             labels = {**(labels or {}), ANONYMOUS_LABEL: ""}
-        create = calls.VolumeCreateCall(name=name, labels=labels, options=options, holds_data=holds_data and bool(node))
+        create = calls.VolumeCreateCall(name=name, labels=labels, options=options, has_data=has_data and bool(node))
         call = NodeCall(volume_create=create)
         node = node or (await ClusterHandle(self._connection).info()).node_id
         return (await call_nodes(self._connection, call, f"create the volume {name}", node))[0].result.volume_create

@@ -803,11 +803,11 @@ class VolumeCreateCall(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
-    HOLDS_DATA_FIELD_NUMBER: _builtins.int
+    HAS_DATA_FIELD_NUMBER: _builtins.int
     IS_EXPECTED_FIELD_NUMBER: _builtins.int
     AS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    holds_data: _builtins.bool
+    has_data: _builtins.bool
     """The user chose this node, so its copy counts as the volume's data even while it is empty."""
     is_expected: _builtins.bool
     """Set by the manager: the node should have it already, and must not create it empty."""
@@ -827,13 +827,13 @@ class VolumeCreateCall(_message.Message):
         name: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        holds_data: _builtins.bool = ...,
+        has_data: _builtins.bool = ...,
         is_expected: _builtins.bool = ...,
         as_subvolume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_subvolume", b"as_subvolume", "holds_data", b"holds_data", "is_expected", b"is_expected", "labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_subvolume", b"as_subvolume", "has_data", b"has_data", "is_expected", b"is_expected", "labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1349,7 +1349,7 @@ class VolumeSpec(_message.Message):
     driver: _builtins.str
     """For example "local"."""
     node_id: _builtins.str
-    """The node that holds the data. If empty, each node creates its own volume on first use."""
+    """The node that has the data. If empty, each node creates its own volume on first use."""
     snapshots: Global___SnapshotMethod.ValueType
     standby_ms: _builtins.int
     """How often another node gets a snapshot. 0: never. It implies btrfs."""

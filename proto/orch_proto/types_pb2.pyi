@@ -89,7 +89,7 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     DESCRIPTOR: _descriptor.EnumDescriptor
     VOLUME_COPY_STATE_UNSPECIFIED: _VolumeCopyState.ValueType  # 0
     VOLUME_COPY_STATE_CURRENT: _VolumeCopyState.ValueType  # 1
-    """It holds the volume's data, or that of some replicas."""
+    """It has the volume's data, or that of some replicas."""
     VOLUME_COPY_STATE_UNUSED: _VolumeCopyState.ValueType  # 2
     """It was created without a choice of node, and no task has mounted it."""
     VOLUME_COPY_STATE_STALE: _VolumeCopyState.ValueType  # 3
@@ -105,7 +105,7 @@ class VolumeCopyState(_VolumeCopyState, metaclass=_VolumeCopyStateEnumTypeWrappe
 
 VOLUME_COPY_STATE_UNSPECIFIED: VolumeCopyState.ValueType  # 0
 VOLUME_COPY_STATE_CURRENT: VolumeCopyState.ValueType  # 1
-"""It holds the volume's data, or that of some replicas."""
+"""It has the volume's data, or that of some replicas."""
 VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
 """It was created without a choice of node, and no task has mounted it."""
 VOLUME_COPY_STATE_STALE: VolumeCopyState.ValueType  # 3

@@ -54,7 +54,7 @@ GUARANTEES = {
         "`orch status` reports failing tasks and routes, full disks, lost nodes, a lost quorum and failed backups."
     ),
     "the newest data is never deleted implicitly": (
-        "A copy that may hold the newest data is deleted only by a command that names it."
+        "A copy that may have the newest data is deleted only by a command that names it."
     ),
     "access rules fail closed": (
         "A host with access rules is closed from its first request on, and no rollback, restart or upgrade opens it."

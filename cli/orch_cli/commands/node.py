@@ -212,7 +212,7 @@ async def _set_roles(arguments: argparse.Namespace, *, role: str) -> int:
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
-    force = "remove a node that is not down or holds data, or a manager that cannot be demoted"
+    force = "remove a node that is not down or has data, or a manager that cannot be demoted"
     parser.add_argument("-f", "--force", action="store_true", help=force)
     rejoin = "keep its volumes and labels for the next host that joins under its name; replaces the workers' token"
     parser.add_argument("--rejoin", action="store_true", help=rejoin)

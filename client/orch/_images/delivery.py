@@ -86,14 +86,14 @@ def source_of(responses: Sequence[NodeResponse], node: str, action: str) -> Node
         NotFound: no such node has the image.
         FailedPrecondition: the nodes have different images under the name.
     """
-    holders = [response for response in responses if response.result.HasField("image_inspect")]
+    with_image = [response for response in responses if response.result.HasField("image_inspect")]
     if node:
-        holders = [response for response in holders if node in (response.node_hostname, response.node_id)]
-    if len({response.result.image_inspect.image.id for response in holders}) > 1:
-        names = ", ".join(response.node_hostname for response in holders)
+        with_image = [response for response in with_image if node in (response.node_hostname, response.node_id)]
+    if len({response.result.image_inspect.image.id for response in with_image}) > 1:
+        names = ", ".join(response.node_hostname for response in with_image)
         why = f"the name refers to different images on {names}"
         raise FailedPrecondition(f"cannot {action}", why, "select the source with --node NODE")
-    if not holders:
+    if not with_image:
         why = f"node {node} does not have it" if node else "no ready node has it"
         raise NotFound(f"cannot {action}", why, "`orch image ls` shows the images of the nodes")
-    return holders[0]
+    return with_image[0]

@@ -60,7 +60,7 @@ def btrfs_notes(snapshot: Snapshot) -> Iterator[Diagnosis]:
         if node.description.btrfs_problem and node.id not in snapshot.down:
             names.setdefault(node.description.btrfs_problem, []).append(snapshot.node_name(node.id))
     for problem, nodes in names.items():
-        summary = "cannot hold volumes with snapshots or a standby"
+        summary = "cannot store volumes with snapshots or a standby"
         yield diagnosis("btrfs", tuple(sorted(nodes, key=natural_key)), summary, problem, is_note=True)
 
 

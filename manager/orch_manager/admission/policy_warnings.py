@@ -110,8 +110,8 @@ def _node_warnings(
     if allowed and not with_pool and not copies:
         yield f"the tasks that mount volume {name} will wait, because no node that is eligible for them has btrfs{detail}"
         return
-    holders = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
-    if spec.standby_ms and not (holders and all(with_pool - {holder} for holder in holders)):
+    data_nodes = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
+    if spec.standby_ms and not (data_nodes and all(with_pool - {data_node} for data_node in data_nodes)):
         yield (
             f"volume {name} will have no standby, because no second node has btrfs "
             f"and is eligible for the tasks that mount it{detail}; add a node, or loosen their constraints"

@@ -81,7 +81,7 @@ def _check_change(reader: StoreReader, record: Volume, volumes: list[str], what:
         nodes = sorted(node_name(reader, copy.node_id) for copy in copies_of(reader, volume) if copy.state == CURRENT)
         if len(nodes) > 1:
             noun = protection_noun(record.spec)
-            why = f"volume {volume} has separate copies on {', '.join(nodes)}, and {noun} would hold only one"
+            why = f"volume {volume} has separate copies on {', '.join(nodes)}, and {noun} would contain only one"
             advice = (
                 f"give each replica its own volume with {SLOT} in the name, "
                 f"or scale down and remove the other copies: orch volume rm --node NODE {volume}"

@@ -159,7 +159,7 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     names = sorted({each.spec.annotations.name for each in services if each and not each.pending_delete})
     if names and not force:
         advice = "remove them with orch rm, or repeat with --force to leave their files behind"
-        raise FailedPrecondition(what, f"it holds the files of these containers: {', '.join(names)}", advice)
+        raise FailedPrecondition(what, f"it has the files of these containers: {', '.join(names)}", advice)
     replaced = _among(dependents, {copy.volume for copy in copies} - lost)
     warnings = _warnings(node, {name: dependents.get(name, set()) for name in names})
     for service in _describe({name: volumes for name, volumes in replaced.items() if name not in names}):
@@ -198,16 +198,16 @@ def _cut_off(reader: StoreReader, node: Node, *, for_good: bool) -> dict[str, se
 
     With `for_good`, containers count too, and so do replicas that only a later request would start.
     """
-    held = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
+    current = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
     found: dict[str, set[str]] = {}
-    for task in dependent_tasks(reader, held, node.id):
+    for task in dependent_tasks(reader, current, node.id):
         service = reader.get(Service, task.service_id)
         if service is None or service.pending_delete or is_global(service):
             continue
         if not stays_with_volumes(task.spec) and not needs_its_data(service):
             continue
         if for_good or (not is_standalone(task) and may_run(reader, service, task.slot)):
-            found.setdefault(task.service_name, set()).update(held.intersection(local_volumes(task)))
+            found.setdefault(task.service_name, set()).update(current.intersection(local_volumes(task)))
     return found
 
 
@@ -227,7 +227,7 @@ def _describe(dependents: dict[str, set[str]]) -> list[str]:
 
 
 def _refusal(dependents: dict[str, set[str]]) -> str:
-    return f"it holds the data of {', '.join(_describe(dependents))}"
+    return f"it has the data of {', '.join(_describe(dependents))}"
 
 
 def _warnings(node: Node, dependents: dict[str, set[str]]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The manager's side of volume calls to nodes. Nodes hold the data, and the store holds the rest."""
+"""The manager's side of volume calls to nodes. Nodes have the data, and the store has the rest."""
 
 from __future__ import annotations
 
@@ -188,13 +188,13 @@ class VolumeCalls:
         """Has the standby deleted, if a removal has left nothing else of a volume."""
         snapshots = self.inventory.snapshots
         if not copies_of(self._store, name):
-            snapshots.give_up(name, snapshots.holders(name))
+            snapshots.give_up(name, snapshots.nodes_with_snapshots(name))
 
     def _accept_leftover(self, name: str, responses: list[NodeResponse]) -> None:
         """Removes the snapshots of a volume that no longer exists, from a node that was down when it was removed."""
         snapshots = self.inventory.snapshots
         for response in responses:
-            is_leftover = response.node_id in snapshots.holders(name) and not copies_of(self._store, name)
+            is_leftover = response.node_id in snapshots.nodes_with_snapshots(name) and not copies_of(self._store, name)
             if response.result.error.code == "NOT_FOUND" and is_leftover:
                 snapshots.give_up(name, [response.node_id])
                 response.result.ClearField("error")
@@ -241,7 +241,7 @@ class VolumeCalls:
         copies = [copy_on(self._store, call.name, node.id) for node in nodes]
         call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
         is_diverged = any(copy is not None and known_state(copy) == DIVERGED for copy in copies)
-        if call.holds_data and is_diverged and has_current_copy(self._store, call.name):
+        if call.has_data and is_diverged and has_current_copy(self._store, call.name):
             raise FailedPrecondition(
                 f"cannot create volume {call.name}",
                 "the copy on that node has diverged, and another one is current",
@@ -249,7 +249,7 @@ class VolumeCalls:
                 "save the current copy with orch volume export, "
                 "remove that copy with orch volume rm --node, and repeat",
             )
-        if call.holds_data:
+        if call.has_data:
             self._check_new_data(call, copies)
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
@@ -284,11 +284,11 @@ class VolumeCalls:
                 record_created,
                 volume=call.name,
                 node_id=node_id,
-                holds_data=call.holds_data,
+                has_data=call.has_data,
                 is_subvolume=created.is_subvolume,
             )
             copy = copy_on(self._store, call.name, node_id) or VolumeCopy()
-            if call.holds_data and copy.state in OUT_OF_USE and lost_copies(self._store, call.name):
+            if call.has_data and copy.state in OUT_OF_USE and lost_copies(self._store, call.name):
                 write = partial(record_restored, volume=call.name, node_id=node_id)
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")

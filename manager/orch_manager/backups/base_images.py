@@ -29,18 +29,18 @@ async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[
     sources = [node for node in await calls.nodes_to_call(None) if may_be_source(node)]
     responses = await calls.call_all(sources, NodeCall(image_list=ImageListCall()))
     labels: dict[str, set[str]] = {}
-    holders: dict[str, list[Node]] = {}
+    nodes_by_image: dict[str, list[Node]] = {}
     for node, response in zip(sources, responses, strict=True):
         for image in response.result.image_list.images:
             labels.setdefault(image.id, set()).update(image.labels)
             for name in image.references:
-                holders.setdefault(name, []).append(node)
+                nodes_by_image.setdefault(name, []).append(node)
     bases: dict[str, str] = {}
     room_bytes = _BYTES_MAX
     derived = list(images.items())
     for image_id, image_name in derived:  # the list grows
-        for name in sorted(recorded_bases(image_name, labels.get(image_id, ())) & holders.keys()):
-            base_id = await local_base(calls, holders.pop(name), name)
+        for name in sorted(recorded_bases(image_name, labels.get(image_id, ())) & nodes_by_image.keys()):
+            base_id = await local_base(calls, nodes_by_image.pop(name), name)
             entry = f"{name}@{base_id}"
             if len(entry) <= room_bytes and _ENTRY.fullmatch(entry):
                 room_bytes -= len(entry)

@@ -46,7 +46,7 @@ class Group:
         return [repository_of(volume) for volume in self.generations]
 
     def is_current(self, reader: StoreReader) -> bool:
-        """Returns whether the copies still hold the volumes' data, and no move or restore is replacing them."""
+        """Returns whether the copies still have the volumes' data, and no move or restore is replacing them."""
         return are_current(reader, self.node_id, self.generations)
 
 

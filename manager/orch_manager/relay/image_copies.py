@@ -59,7 +59,7 @@ class ImageCopies:
         #: The result of `local_images`, unless it has to be read again.
         self._names: dict[str, str] | None = None
         #: By image ID: the IDs of the nodes that had it, and when to ask again.
-        self._holders: dict[str, set[str]] = {}
+        self._nodes_by_image: dict[str, set[str]] = {}
         self._due_s: dict[str, float] = {}
         self._failures: dict[str, UncopiedImage] = {}
 
@@ -117,19 +117,19 @@ class ImageCopies:
         ready = {node.id for node in await self._calls.nodes_to_call(None)}
         for image_id, name in names.items():
             is_due = self._due_s.get(image_id, 0) <= self._clock.monotonic_s()
-            if is_due or not self._holders[image_id] <= ready:
+            if is_due or not self._nodes_by_image[image_id] <= ready:
                 await self._check(image_id, name)
 
     def _forget(self, image_id: str) -> None:
         del self._due_s[image_id]
-        del self._holders[image_id]
+        del self._nodes_by_image[image_id]
         self._failures.pop(image_id, None)
 
     async def _check(self, image_id: str, name: str) -> None:
-        holders = await self._find_holders(image_id)
+        nodes_with_image = await self._find_nodes_with_image(image_id)
         failure = None
-        if len(holders) == 1:
-            source = holders[0]
+        if len(nodes_with_image) == 1:
+            source = nodes_with_image[0]
             for target in _targets(self._calls.ready_nodes(), source):
                 try:
                     await self._fetch(target.id, image_id, name)
@@ -139,20 +139,20 @@ class ImageCopies:
                     failure = UncopiedImage(id=image_id, name=name, node_id=source.id, why=why)
                 else:
                     _log.info("image.copied", image=name, node=target.id)
-                    holders.append(target)
+                    nodes_with_image.append(target)
                     failure = None
                     break
         if failure is None:
             self._failures.pop(image_id, None)
         else:
             self._failures[image_id] = failure
-        wait_ms = defaults.IMAGE_COPIES_CHECK_MS if len(holders) >= _COPIES else defaults.IMAGE_COPY_RETRY_MS
-        self._holders[image_id] = {node.id for node in holders}
+        wait_ms = defaults.IMAGE_COPIES_CHECK_MS if len(nodes_with_image) >= _COPIES else defaults.IMAGE_COPY_RETRY_MS
+        self._nodes_by_image[image_id] = {node.id for node in nodes_with_image}
         self._due_s[image_id] = self._clock.monotonic_s() + wait_ms / 1000
 
-    async def _find_holders(self, image_id: str) -> list[Node]:
+    async def _find_nodes_with_image(self, image_id: str) -> list[Node]:
         """Returns up to two nodes that have an image. Those that had it last time are asked first."""
-        known = self._holders.get(image_id, set())
+        known = self._nodes_by_image.get(image_id, set())
         nodes = sorted(sources_first(self._calls.ready_nodes()), key=lambda node: node.id not in known)
         found: set[str] = set()
         call = NodeCall(image_inspect=ImageInspectCall(reference=image_id))

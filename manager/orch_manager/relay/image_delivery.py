@@ -73,10 +73,10 @@ class ImageDelivery:
         reasons: list[OrchError] = []
         tagged_at_unix_ms = await self._tag_time(request)
         chains_here = set(request.chains_here)
-        async for holder in self._holders(request):
-            node_id = holder.node_id
-            hostname = holder.node_hostname
-            image = holder.result.image_inspect
+        async for found_on in self._nodes_with_image(request):
+            node_id = found_on.node_id
+            hostname = found_on.node_hostname
+            image = found_on.result.image_inspect
             layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # a faulty node must not fail the call
             size_bytes = sum(size for chain_id, size in layers if chain_id not in chains_here)
             source = ImageSource(hostname=hostname, estimated_bytes=size_bytes, tagged_at_unix_ms=tagged_at_unix_ms)
@@ -126,7 +126,7 @@ class ImageDelivery:
         tagged = [image for image in images if image.id == request.image_id]
         return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # 0 would mean no tag
 
-    async def _holders(self, request: FetchImageRequest) -> AsyncIterator[NodeResponse]:
+    async def _nodes_with_image(self, request: FetchImageRequest) -> AsyncIterator[NodeResponse]:
         """Yields the nodes that have the image, and asks further nodes only if those cannot supply it."""
         nodes = sources_first(node for node in self._calls.ready_nodes() if node.id != request.node_id)
         query = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))

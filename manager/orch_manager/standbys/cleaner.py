@@ -40,7 +40,7 @@ class SnapshotCleaner:
         self._calls = calls
         self._locks = locks
         #: By volume: the nodes that may have snapshots.
-        self._holders: dict[str, set[str]] = {}
+        self._nodes_by_volume: dict[str, set[str]] = {}
         #: By node: the volumes to look at.
         self._due: dict[str, set[str]] = {}
         #: By node and volume: when a user has removed it.
@@ -51,22 +51,22 @@ class SnapshotCleaner:
         self._wake = asyncio.Event()
         locks.on_release = self._note_transfer
 
-    def holders(self, volume: str) -> Collection[str]:
+    def nodes_with_snapshots(self, volume: str) -> Collection[str]:
         """Returns the nodes that may have snapshots of a volume."""
-        return self._holders.get(volume, ())
+        return self._nodes_by_volume.get(volume, ())
 
     def note(self, node_id: str, volumes: Iterable[str]) -> None:
         """Notes that a node may have snapshots of some volumes."""
         for volume in volumes:
-            self._holders.setdefault(volume, set()).add(node_id)
+            self._nodes_by_volume.setdefault(volume, set()).add(node_id)
             self._due.setdefault(node_id, set()).add(volume)
             self._wake.set()
 
     def note_listed(self, node_id: str, volumes: Collection[str]) -> None:
         """Works like `note` for a node's own words. It must not be able to fill the leader's memory."""
         if volumes:
-            known = sum(node_id in nodes for nodes in self._holders.values())
-            self.note(node_id, [volume for volume in volumes if node_id in self.holders(volume)])
+            known = sum(node_id in nodes for nodes in self._nodes_by_volume.values())
+            self.note(node_id, [volume for volume in volumes if node_id in self.nodes_with_snapshots(volume)])
             self.note(node_id, sorted(volumes)[: max(defaults.FOUND_VOLUME_COPIES - known, 0)])
 
     def _note_transfer(self, volumes: Collection[str]) -> None:
@@ -75,11 +75,11 @@ class SnapshotCleaner:
 
     def review(self, volume: str) -> None:
         """Has every node with snapshots of a volume looked at again."""
-        for node_id in list(self.holders(volume)):
+        for node_id in list(self.nodes_with_snapshots(volume)):
             self.note(node_id, [volume])
 
     def give_up(self, volume: str, node_ids: Iterable[str]) -> None:
-        """Deletes all snapshots that a volume has now on some of its `holders`, because a user has removed it."""
+        """Deletes all snapshots that a volume has now on some of its nodes, because a user has removed the volume."""
         for node_id in list(node_ids):
             self._removed_at_ms[node_id, volume] = self._registry.clock.unix_ms()
             self.note(node_id, [volume])
@@ -95,7 +95,7 @@ class SnapshotCleaner:
                         self._transferred.clear()
                     for node_id in self._due.keys() - self._busy_nodes:
                         if self._store.get(Node, node_id) is None:
-                            for volume in list(self._holders):
+                            for volume in list(self._nodes_by_volume):
                                 self._forget(node_id, volume)
                             del self._due[node_id]
                         elif node_id in self._registry.sessions:
@@ -106,7 +106,7 @@ class SnapshotCleaner:
                             await self._wake.wait()
                     await asyncio.sleep(_PAUSE_S)
         finally:
-            for memory in (self._holders, self._due, self._removed_at_ms, self._transferred, self._busy_nodes):
+            for memory in (self._nodes_by_volume, self._due, self._removed_at_ms, self._transferred, self._busy_nodes):
                 memory.clear()
 
     async def _find(self, volumes: Collection[str]) -> None:
@@ -162,7 +162,7 @@ class SnapshotCleaner:
             self._forget(node_id, volume)
 
     def _forget(self, node_id: str, volume: str) -> None:
-        self._holders.get(volume, set()).discard(node_id)
-        if not self.holders(volume):
-            self._holders.pop(volume, None)
+        self._nodes_by_volume.get(volume, set()).discard(node_id)
+        if not self.nodes_with_snapshots(volume):
+            self._nodes_by_volume.pop(volume, None)
         self._removed_at_ms.pop((node_id, volume), None)

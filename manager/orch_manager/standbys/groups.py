@@ -36,7 +36,7 @@ class StandbyGroup:
         return tuple(self.generations)
 
     def is_current(self, reader: StoreReader) -> bool:
-        """Returns whether the copies still hold the volumes' data, and no transfer is replacing them."""
+        """Returns whether the copies still have the volumes' data, and no transfer is replacing them."""
         return are_current(reader, self.node_id, self.generations)
 
 

@@ -283,9 +283,11 @@ class _Runner:
         if not isinstance(plan.suitable, OrchError):
             given_up = attempts.given_up(self._clock.unix_ms())
             # A node's word alone must not make it the standby, which gets all the data.
-            copies = filter(None, (copy_on(self._store, volume, each) for each in self._parts.cleaner.holders(volume)))
-            holders = [copy.node_id for copy in copies if not copy.is_unconfirmed]
-            target = schedule.choose_node(plan.suitable, plan.current, holders, given_up)
+            copies = filter(
+                None, (copy_on(self._store, volume, each) for each in self._parts.cleaner.nodes_with_snapshots(volume))
+            )
+            nodes_with_snapshots = [copy.node_id for copy in copies if not copy.is_unconfirmed]
+            target = schedule.choose_node(plan.suitable, plan.current, nodes_with_snapshots, given_up)
             if target in given_up:  # all have failed, so each gets another chance
                 attempts.failing_since_ms.clear()
             self._images.request(target, plan.images)

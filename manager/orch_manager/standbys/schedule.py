@@ -96,9 +96,13 @@ def require_no_outage(reader: StoreReader, what: str, standby: VolumeStandby, no
         raise FailedPrecondition(what, f"{name} cannot take a snapshot now ({reason})", advice)
 
 
-def choose_node(suitable: Sequence[str], current: str, holders: Collection[str], given_up: Collection[str]) -> str:
+def choose_node(
+    suitable: Sequence[str], current: str, nodes_with_snapshots: Collection[str], given_up: Collection[str]
+) -> str:
     """Returns the node for the next snapshot: the current one, or one that may have a parent, or the first."""
-    return min(suitable, key=lambda node_id: (node_id in given_up, node_id != current, node_id not in holders))
+    return min(
+        suitable, key=lambda node_id: (node_id in given_up, node_id != current, node_id not in nodes_with_snapshots)
+    )
 
 
 def _is_drained(node: Node | None) -> bool:

@@ -1,4 +1,4 @@
-"""The record of which nodes hold a copy of each named local volume, and of the replicas that each copy belongs to.
+"""The record of which nodes have a copy of each named local volume, and of the replicas that each copy belongs to.
 
 A local volume is a directory on one node. A task that starts elsewhere gets an empty one, and after a move or an import
 several nodes have different data under one name. The record tells which copy is current, and which must not be deleted.
@@ -87,7 +87,7 @@ def copies_of(reader: StoreReader, volume: str) -> list[VolumeCopy]:
 
 
 def current_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies that hold a volume's data. If there are none, returns those that were only created."""
+    """Returns the copies that have a volume's data. If there are none, returns those that were only created."""
     copies = copies_of(reader, volume)
     return [copy for copy in copies if copy.state == CURRENT] or [copy for copy in copies if copy.state == UNUSED]
 
@@ -283,20 +283,20 @@ def _remove_replica(copy: VolumeCopy, task: Task) -> None:
 
 
 def record_created(
-    transaction: Transaction, volume: str, node_id: str, *, holds_data: bool, is_subvolume: bool = False
+    transaction: Transaction, volume: str, node_id: str, *, has_data: bool, is_subvolume: bool = False
 ) -> None:
     """Records a copy that a user has created on a node.
 
-    With `holds_data`, the copy becomes current, unless it was replaced by an existing one, or the volume is lost.
+    With `has_data`, the copy becomes current, unless it was replaced by an existing one, or the volume is lost.
     """
     copy = _editable(transaction, volume, node_id)
     state = known_state(copy)
     if state == UNUSED:
         copy.is_subvolume = is_subvolume
-    if holds_data:
+    if has_data:
         copy.is_unconfirmed = False
     has_successor = state in REPLACED and has_current_copy(transaction, volume)
-    if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
+    if has_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
             copy.generation = max(copy.generation + 1, copy.stale_below)
         copy.state = CURRENT

@@ -275,7 +275,7 @@ def test_a_push_during_a_bake_is_real(project: Project, playground: Playground) 
 
 @needs_registry
 def test_a_base_for_several_platforms_must_be_pushed(project: Project, playground: Playground) -> None:
-    """No node can hold it. The refusal says so, and its advice works."""
+    """No node can store it. The refusal says so, and its advice works."""
     with registry_on_first_node(playground) as real:
         both = {"platforms": ["linux/amd64", "linux/arm64"], "dockerfile-inline": "FROM scratch\nCOPY f /f"}
         child = {"dockerfile-inline": "FROM base", "contexts": {"base": "target:base"}, "tags": [f"{real.host}/app"]}

@@ -131,7 +131,7 @@ class Faults(ExitStack):
         self._event("disk", node=node, free_blocks=os.statvfs(directory).f_bavail)
 
     def drain(self, _node: str) -> None:
-        """Drains the worker, which holds no volume."""
+        """Drains the worker, which has no volume."""
         update = ("node", "update", NODES[-1], "--availability")
         self.callback(self._driver.retry, *update, "active")
         self._driver.retry(*update, "drain")

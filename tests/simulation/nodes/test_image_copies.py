@@ -26,14 +26,14 @@ class Disks:
     """The image stores of three nodes. The image was built on node2."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.holders = {"node2"}
+        self.nodes_with_image = {"node2"}
         self.full: set[str] = set()
         usual_answer = SimulatedAgent._answer
 
         def answer(agent: SimulatedAgent, call: NodeCall) -> NodeCallResult:
             result = usual_answer(agent, call)
             if call.HasField("image_inspect"):
-                result.image_inspect.image.id = IMAGE if agent.node_id in self.holders else ""
+                result.image_inspect.image.id = IMAGE if agent.node_id in self.nodes_with_image else ""
             return result
 
         monkeypatch.setattr(SimulatedAgent, "_answer", answer)
@@ -45,7 +45,7 @@ class Disks:
             if node_id in self.full:
                 yield RelayOutput(error=CallError(code="RESOURCE_EXHAUSTED", message="the disk is full"))
             else:
-                self.holders.add(node_id)
+                self.nodes_with_image.add(node_id)
                 yield RelayOutput(result={})
 
         assert call.image_fetch.keeps_names
@@ -67,10 +67,10 @@ def test_a_lost_copy_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     disks = Disks(monkeypatch)
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        assert disks.holders == {"node0", "node2"}
+        assert disks.nodes_with_image == {"node0", "node2"}
         cluster.agents[2].connected = False
         await asyncio.sleep(30)
-        assert "node1" in disks.holders
+        assert "node1" in disks.nodes_with_image
 
     simulate(scenario)
 
@@ -87,7 +87,7 @@ def test_a_single_copy_is_a_problem_until_a_node_has_room(monkeypatch: pytest.Mo
         assert "the disk is full" in problem.cause
         disks.full = {"node0"}
         await asyncio.sleep(defaults.IMAGE_COPY_RETRY_MS / 1000 + 5)
-        assert disks.holders == {"node1", "node2"}
+        assert disks.nodes_with_image == {"node1", "node2"}
         assert not (await view()).uncopied_images
 
     simulate(scenario)

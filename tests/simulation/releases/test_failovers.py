@@ -250,9 +250,9 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
         source.connected = target.connected = True
         await asyncio.sleep(90)
         assert not locked_copies(world.store)
-        holder = source if has_failed else target
-        assert current(world).node_id == current(world, LOGS).node_id == holder.node_id
-        assert serves(holder)
+        data_node = source if has_failed else target
+        assert current(world).node_id == current(world, LOGS).node_id == data_node.node_id
+        assert serves(data_node)
         return has_failed
 
     async def scenario(world: World) -> None:

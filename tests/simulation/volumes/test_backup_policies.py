@@ -89,12 +89,12 @@ async def test_a_backup_needs_a_target_and_one_local_copy(cluster: TeamCluster) 
 
 @simulated
 async def test_separate_copies_get_no_backup(cluster: SimulatedCluster) -> None:
-    """It would hold only one of them."""
+    """It would contain only one of them."""
     await set_target(cluster)
-    second = {"name": "data", "holds_data": True, "labels": {"orch.backup": "@daily"}}
+    second = {"name": "data", "has_data": True, "labels": {"orch.backup": "@daily"}}
     with pytest.raises(FailedPrecondition, match="one current copy"):
         await call_as(cluster, ADMIN, "CallNodes", CallNodesRequest(node="node1", call={"volume_create": second}))
-    await cluster.store.update(partial(record_created, volume="data", node_id="node1", holds_data=True), reason="copy")
+    await cluster.store.update(partial(record_created, volume="data", node_id="node1", has_data=True), reason="copy")
     with pytest.raises(FailedPrecondition, match="separate copies"):
         await cluster.apply(shop(volume="data"))
 

@@ -73,7 +73,7 @@ async def test_a_node_gets_no_password_for_a_volume_that_it_only_claims(harness:
     assert "orch volume create --node node1 shop_data-2" in harness.record(f"volumes/{name}").failure.advice
     with pytest.raises(FailedPrecondition, match="--node"):
         check_default_target(store, Plan("cannot restore", (name,), "node1", "node1", force=True))
-    await store.update(lambda write: record_created(write, name, "node1", holds_data=True), reason="test")
+    await store.update(lambda write: record_created(write, name, "node1", has_data=True), reason="test")
     await harness.run(name)
     assert harness.count(SAVE, f"volumes/{name}") == 1
 

@@ -72,7 +72,7 @@ async def test_a_claim_of_an_empty_copy_gets_no_restore(harness: Harness) -> Non
 async def test_a_claim_of_the_new_name_gets_no_restore(harness: Harness) -> None:
     """The node learns the name when it is asked whether that is free, and lists it from then on."""
     await harness.set_target()
-    with patch.object(Transfer, "_holders", AsyncMock(side_effect=[[], ["node1"]])):
+    with patch.object(Transfer, "_nodes_with_data", AsyncMock(side_effect=[[], ["node1"]])):
         assert await restore(harness, "shop_data", new_name="trial") == ["node0"]
 
 
@@ -93,9 +93,9 @@ async def test_a_claim_gets_no_standby(pools: Pools) -> None:
     await pools.deploy(database(volume=SLOTS), wait_s=0)
     await claim(cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
     await asyncio.sleep(10)
-    assert not pools.holders(CLAIMED)
+    assert not pools.nodes_with_snapshots(CLAIMED)
     assert f"orch volume create --node node1 {CLAIMED}" in str(await client(cluster).cluster.status())
-    await cluster.store.update(partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True), reason="test")
+    await cluster.store.update(partial(record_created, volume=CLAIMED, node_id="node1", has_data=True), reason="test")
     await asyncio.sleep(10)
     assert pools.standby(CLAIMED).snapshot_id
 
@@ -106,7 +106,7 @@ async def test_a_claim_outdates_no_snapshot(pools: Pools) -> None:
     await claim(pools.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
     snapshot_id = new_snapshot_id(Origin(1000, "node1"), "abcdefgh")
     assert not unneeded(pools.cluster.store, CLAIMED, "node2", [snapshot_id])
-    confirm = partial(record_created, volume=CLAIMED, node_id="node1", holds_data=True)
+    confirm = partial(record_created, volume=CLAIMED, node_id="node1", has_data=True)
     await pools.cluster.store.update(confirm, reason="test")
     assert unneeded(pools.cluster.store, CLAIMED, "node2", [snapshot_id]) == [snapshot_id]
 
@@ -158,7 +158,7 @@ async def test_no_drain_confirms_a_claim(harness: Harness) -> None:
 async def test_a_drain_keeps_to_the_constraints_of_a_service_that_has_not_started(harness: Harness) -> None:
     """No replica owns the imported data yet, so any node seems to be eligible for it."""
     await harness.protect(database(replicas=0, volume="shop_new", on="node2"))
-    imported = partial(record_created, volume="shop_new", node_id="node1", holds_data=True)
+    imported = partial(record_created, volume="shop_new", node_id="node1", has_data=True)
     await harness.cluster.store.update(imported, reason="test")
     assert suitable_targets(harness.cluster.store, "cannot drain", ["shop_new"], "node1") == ["node2"]
 

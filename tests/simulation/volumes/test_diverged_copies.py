@@ -1,4 +1,4 @@
-"""A copy that may hold the newest data is deleted only by a command that names it."""
+"""A copy that may have the newest data is deleted only by a command that names it."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_nothing_uses_a_diverged_copy_while_another_is_current(cluster: Si
     with pytest.raises(FailedPrecondition, match="no current copy"):
         await transfer(cluster, MOVE, "node0", source="node2")
     with pytest.raises(FailedPrecondition, match="diverged"):
-        await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+        await call_node2(cluster, volume_create={"name": "data", "has_data": True})
     anywhere = database(replicas=3)
     anywhere.task.placement.ignore_volume_location = True
     await deploy(cluster, anywhere)
@@ -122,7 +122,7 @@ async def test_nothing_uses_a_diverged_copy_while_another_is_current(cluster: Si
     await deploy(cluster, database(replicas=0))
     await cluster.store.update(lambda tx: forget(tx, "node0", ["data"]), reason="remove")
     await cluster.store.update(lambda tx: forget(tx, "node1", ["data"]), reason="remove")
-    await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    await call_node2(cluster, volume_create={"name": "data", "has_data": True})
     await deploy(cluster, database())
     (disk,) = cluster.agents[2].volumes.volumes
     assert (places(cluster), disk.stale_below, disk.is_kept) == (["node2"], 0, False)
@@ -151,7 +151,7 @@ async def test_no_task_takes_over_an_orphaned_copy(cluster: SimulatedCluster) ->
     assert (state(cluster), cluster.agents[2].running()) == (ORPHANED, [])
     (waiting,) = (task for task in tasks(cluster, "agent") if task.node_id == "node2")
     assert "orch volume create --node node2 data" in str(waiting.status)
-    await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    await call_node2(cluster, volume_create={"name": "data", "has_data": True})
     await cluster.converge()
     assert len(cluster.agents[2].running()) == 1
 
@@ -298,7 +298,7 @@ async def test_a_restored_manager_reports_both_copies(cluster: SimulatedCluster)
     info = await cluster.manager.control.cluster.leader_view()
     assert {copy.node_id: copy.state for copy in info.unusable_copies} == {"node1": ORPHANED, "node2": DIVERGED}
     assert list(info.volumes_without_usable_copy) == ["data"]
-    await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    await call_node2(cluster, volume_create={"name": "data", "has_data": True})
     await asyncio.sleep(5)
     info = await cluster.manager.control.cluster.leader_view()
     assert [copy.node_id for copy in info.unusable_copies] == ["node1"]

@@ -58,7 +58,7 @@ async def test_only_a_complete_restore_ends_the_loss(cluster: SimulatedCluster) 
     """Neither an interrupted one does, nor a node that claims to have the volume."""
     await destroy_node2(cluster)
     await cluster.store.update(lambda tx: record_found(tx, "node0", LocalVolume(name="data")), reason="test")
-    await cluster.store.update(lambda tx: record_created(tx, "data", "node1", holds_data=True), reason="test")
+    await cluster.store.update(lambda tx: record_created(tx, "data", "node1", has_data=True), reason="test")
     await asyncio.sleep(5)
     assert places(cluster) == [""]
     await cluster.store.update(lambda tx: record_restored(tx, "data", "node1"), reason="test")

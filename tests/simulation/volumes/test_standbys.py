@@ -54,7 +54,7 @@ async def test_it_stays_within_its_period(pools: Pools) -> None:
         await asyncio.sleep(1)
         assert pools.age_s() < PERIOD_S + 3
     assert [bool(each) for each in parents(pools)] == [False, True, True]
-    assert pools.holders() == {"node0": 1, "node2": 1}
+    assert pools.nodes_with_snapshots() == {"node0": 1, "node2": 1}
 
 
 @with_pools
@@ -116,7 +116,7 @@ async def test_a_node_that_is_down_for_long_is_replaced(pools: Pools) -> None:
     await asyncio.sleep(200)
     agent.connected = True
     await asyncio.sleep(PERIOD_S + 20)
-    assert (pools.standby().node_id, set(pools.holders())) == ("node1", {"node1", "node2"})
+    assert (pools.standby().node_id, set(pools.nodes_with_snapshots())) == ("node1", {"node1", "node2"})
 
 
 @long
@@ -130,11 +130,11 @@ async def test_it_follows_the_placement(pools: Pools) -> None:
     await pools.deploy(service, period_s=86_400)
     service.task.placement.constraints.append("node.id!=node0")
     await pools.deploy(service, period_s=86_400)
-    assert (pools.standby().node_id, set(pools.holders())) == ("node1", {"node1", "node2"})
+    assert (pools.standby().node_id, set(pools.nodes_with_snapshots())) == ("node1", {"node1", "node2"})
     await client(pools.cluster).nodes.drain("node1")
     await asyncio.sleep(REPLACE_S * 2)
     assert "node1 is drained" in pools.standby().failure.why
-    assert (pools.standby().node_id, pools.holders()["node1"], pools.count(TAKE)) == ("node1", 1, 2)
+    assert (pools.standby().node_id, pools.nodes_with_snapshots()["node1"], pools.count(TAKE)) == ("node1", 1, 2)
     await pools.deploy(database(), period_s=86_400)
     assert (pools.standby().node_id, pools.standby().HasField("failure")) == ("node0", False)
 
@@ -149,7 +149,7 @@ async def test_failures(pools: Pools) -> None:
     pools.faults = {("node2", SnapshotCall.STEP_SEND): "FAILED_PRECONDITION"}
     await asyncio.sleep(REPLACE_S * 2)
     assert pools.standby().failure.why == "on node2: it went wrong"
-    assert pools.holders() == {"node1": 1, "node2": 2}
+    assert pools.nodes_with_snapshots() == {"node1": 1, "node2": 2}
     assert pools.count(TAKE) < 15
     pools.faults = {("node1", RECEIVE): "INVALID_ARGUMENT"}
     await asyncio.sleep(PERIOD_S + 5)
@@ -193,7 +193,7 @@ async def test_a_move_interrupts_a_copy(pools: Pools) -> None:
         await asyncio.sleep(90)
         assert (pools.sending, pools.count(TAKE)) == (0, 1)
     await asyncio.sleep(10)
-    assert pools.holders() == {"node0": 1, "node2": 1}
+    assert pools.nodes_with_snapshots() == {"node0": 1, "node2": 1}
 
 
 @long
@@ -209,11 +209,11 @@ async def test_a_removed_key(pools: Pools) -> None:
     assert pools.standby().snapshot_id in pools.snapshots["node0", "data"]
     standby_node.connected, home.connected = False, True
     await asyncio.sleep(30)
-    assert (pools.standby(), pools.holders()) == (VolumeStandby(), {"node0": 1})
+    assert (pools.standby(), pools.nodes_with_snapshots()) == (VolumeStandby(), {"node0": 1})
     await restart_leader(pools)
     standby_node.connected = True
     await asyncio.sleep(30)
-    assert not pools.holders()
+    assert not pools.nodes_with_snapshots()
 
 
 @long
@@ -262,7 +262,7 @@ async def test_it_outlives_its_key_while_the_data_is_missing(pools: Pools) -> No
     assert pools.snapshots["node0", "data"] == {standby.snapshot_id} == {pools.standby().snapshot_id}
     disk[0].is_missing = False
     await asyncio.sleep(2 * PERIOD_S)
-    assert not pools.holders()
+    assert not pools.nodes_with_snapshots()
 
 
 @long
@@ -308,7 +308,7 @@ def test_only_a_confirmed_copy_attracts_the_standby(chosen: str, *, is_unconfirm
         copy = new_copy("data", "node1")
         copy.state, copy.is_unconfirmed = ORPHANED, is_unconfirmed
         await pools.cluster.store.update(lambda transaction: transaction.create(copy), reason="test")
-        with patch.object(SnapshotCleaner, "holders", return_value={"node1"}):
+        with patch.object(SnapshotCleaner, "nodes_with_snapshots", return_value={"node1"}):
             await pools.deploy(wait_s=5)
         assert pools.standby().node_id == chosen
 
@@ -325,7 +325,7 @@ async def test_a_standby_keeps_to_the_constraints_of_a_service_that_has_not_star
         lambda transaction: record_restored(transaction, "imported", "node2", is_subvolume=True), reason="test"
     )
     await asyncio.sleep(20)
-    assert set(pools.holders("imported")) == {"node1", "node2"}
+    assert set(pools.nodes_with_snapshots("imported")) == {"node1", "node2"}
 
 
 @long
@@ -357,10 +357,10 @@ async def test_a_node_that_is_silent_about_removed_keys_holds_up_no_standby(pool
 async def test_a_host_that_joins_again_keeps_only_its_own_standbys(pools: Pools) -> None:
     """The host gets a new node ID, and a failover must look for the snapshot under that ID."""
     await pools.deploy(wait_s=5)
-    for old_id, holder in (("node1", "node0"), ("node0", "new-node0")):
+    for old_id, standby_id in (("node1", "node0"), ("node0", "new-node0")):
         write = partial(pass_on, old_node_id=old_id, new_node_id=f"new-{old_id}")
         await pools.cluster.store.update(write, reason="join")
-        assert pools.standby().node_id == holder
+        assert pools.standby().node_id == standby_id
 
 
 @with_pools

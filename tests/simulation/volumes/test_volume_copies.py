@@ -61,8 +61,8 @@ async def run_container(cluster: SimulatedCluster, name: str, *, volume: str = "
     return task
 
 
-async def create(cluster: SimulatedCluster, volume: str, node: str, *, holds_data: bool) -> None:
-    await cluster.store.update(lambda tx: record_created(tx, volume, node, holds_data=holds_data), reason="create")
+async def create(cluster: SimulatedCluster, volume: str, node: str, *, has_data: bool) -> None:
+    await cluster.store.update(lambda tx: record_created(tx, volume, node, has_data=has_data), reason="create")
 
 
 async def reattach(cluster: SimulatedCluster) -> None:
@@ -87,9 +87,9 @@ async def test_containers_and_jobs_run_where_the_data_is_and_leave_no_record(clu
 @simulated
 async def test_a_stray_copy_never_wins(cluster: SimulatedCluster) -> None:
     """Neither an unused copy, nor a container's, nor that of a global task displaces the copy of a replica."""
-    await create(cluster, "data", "node0", holds_data=False)
+    await create(cluster, "data", "node0", has_data=False)
     assert not (await run_container(cluster, "first", on="node0")).node_id
-    await create(cluster, "data", "node0", holds_data=True)
+    await create(cluster, "data", "node0", has_data=True)
     assert (await run_container(cluster, "second", on="node0")).node_id == "node0"
     assert (await run_container(cluster, "third")).node_id == "node2"
     everywhere = database("agent")
@@ -128,7 +128,7 @@ async def test_a_created_volume_attracts_its_first_task_without_binding_it(clust
     """`docker volume create` on a manager does not block a service that must run on a worker."""
     for name in ("near", "far"):
         cluster.agents[2].volumes.volumes.add(name=name, is_empty=True)
-        await create(cluster, name, "node2", holds_data=False)
+        await create(cluster, name, "node2", has_data=False)
     await deploy(cluster, database(), database("near", volume="near"), database("far", volume="far", on="node1"))
     assert places(cluster, "near") == ["node2"]
     assert copies(cluster, "far") == {"node1": (CURRENT, ["shop_far.1"]), "node2": (UNUSED, [])}
@@ -180,7 +180,7 @@ async def test_an_orphaned_copy_is_not_used_silently(cluster: SimulatedCluster) 
     await set_node2(cluster, "ACTIVE")
     await apply(cluster, database(replicas=3), job())
     assert "node2" not in places(cluster) + places(cluster, "backup")
-    await create(cluster, "data", "node2", holds_data=True)
+    await create(cluster, "data", "node2", has_data=True)
     assert (await run_container(cluster, "rescue", on="node2")).node_id == "node2"
 
 
@@ -209,7 +209,7 @@ async def test_a_returning_node_does_not_keep_a_task_on_a_diverged_copy(cluster:
 async def test_the_record_follows_the_disks(cluster: SimulatedCluster) -> None:
     """Unknown data is recorded without displacing any. A copy is forgotten only if it was removed on purpose."""
     for name in ("lost", "removed"):
-        await create(cluster, name, "node1", holds_data=True)
+        await create(cluster, name, "node1", has_data=True)
     disk = cluster.agents[1].volumes
     disk.removed.append("removed")
     for name in ("data", "found", "anon-1"):

@@ -105,7 +105,7 @@ def test_the_numbers_in_a_volumes_name_add_nothing_to_the_cost_of_the_status() -
             for number in range(20):
                 found = LocalVolume(name=f"{name}-{number}", is_subvolume=True)
                 volume_copies.record_found(transaction, "node0", found)
-                volume_copies.record_created(transaction, found.name, "node0", holds_data=True)
+                volume_copies.record_created(transaction, found.name, "node0", has_data=True)
 
         await cluster.store.update(fill, reason="test")
         calling_as(LOCAL)

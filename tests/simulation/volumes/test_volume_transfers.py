@@ -119,7 +119,7 @@ async def test_the_disk_of_a_current_copy_does_not_call_it_stale(cluster: Simula
     await move(cluster)
     assert (old.stale_below, new.stale_below) == (1, 0)
     await cluster.store.update(lambda tx: forget(tx, "node1", ["data"]), reason="remove")
-    await cluster.store.update(lambda tx: record_created(tx, "data", "node2", holds_data=True), reason="create")
+    await cluster.store.update(lambda tx: record_created(tx, "data", "node2", has_data=True), reason="create")
     await asyncio.sleep(5)
     assert not old.stale_below
 

@@ -65,7 +65,7 @@ class Pools:
     def age_s(self, volume: str = "data") -> float:
         return (self.cluster.manager.registry.clock.unix_ms() - self.standby(volume).taken_at_unix_ms) / 1000
 
-    def holders(self, volume: str = "data") -> dict[str, int]:
+    def nodes_with_snapshots(self, volume: str = "data") -> dict[str, int]:
         """Returns how many snapshots of a volume each node has."""
         return {node: len(ids) for (node, name), ids in self.snapshots.items() if name == volume and ids}
 

@@ -29,7 +29,7 @@ class DataRestore:
         self._node_id = node_id
         #: What should have come back and has not, one line each.
         self.failures: list[str] = []
-        #: What no backup holds.
+        #: What no backup contains.
         self.gaps: list[str] = []
 
     async def run(self, *, keeps_nodes: bool) -> None:
@@ -129,6 +129,6 @@ def _gaps_of(service: Service, nodes: Sequence[Node]) -> Iterator[str]:
         yield f"{reason}; add such a node, or change one with orch node update"
     for mount in task.container.mounts:
         if mount.type == MOUNT_TYPE_BIND and not mount.source.endswith(".sock"):
-            yield f"it mounts {mount.source} from its host, which no backup holds"
+            yield f"it mounts {mount.source} from its host, which no backup contains"
         elif stores_data_on_node(mount) and (is_global(service) or task.placement.ignore_volume_location):
             yield f"it does not wait for its volume {mount.source}, which starts empty"

@@ -50,7 +50,7 @@ async def create_volume(request: ApiRequest) -> web.Response:
         labels=body.mapping("Labels"),
         options=body.mapping("DriverOpts"),
         node=await request.backend.node_id(),
-        holds_data=False,
+        has_data=False,
     )
     return web.json_response(volume_document(volume), status=201)
 

@@ -36,7 +36,7 @@ class Export(Transfer):
 
     async def _run(self, context: Any, source: str, target: str) -> None:
         del context, target
-        source = source or self._only(await self._holders(self._request.name))
+        source = source or self._only(await self._nodes_with_data(self._request.name))
         name = self._request.name
         node = self._name(source)
         await self._check_access([name], source)
@@ -80,12 +80,12 @@ class Import(Transfer):
 
     async def _plan_import(self, source: str, target: str) -> Plan:
         name = self._request.name
-        holders = await self._holders(name)
-        if source and source not in holders:
+        data_nodes = await self._nodes_with_data(name)
+        if source and source not in data_nodes:
             raise NotFound(self._what, f"node {self._name(source)} has no current copy", "see `orch volume ls`")
-        if not source and holders:
+        if not source and data_nodes:
             option = "--replaces" if target else "--node"
-            source = target if target in holders else self._only(holders, option)
+            source = target if target in data_nodes else self._only(data_nodes, option)
         lost = next((copy.node_id for copy in lost_copies(self._store, name)), "")
         if not source and not target:
             suitable = await self._read(planning.suitable_targets, self._what, [name], lost)

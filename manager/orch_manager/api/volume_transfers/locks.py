@@ -174,7 +174,7 @@ class VolumeLocks:
             _require_lock(transaction, plan, operation_id)
             check_replaceable(transaction, plan)
             for volume in plan.volumes:
-                volume_copies.record_created(transaction, volume, plan.target, holds_data=plan.source == plan.target)
+                volume_copies.record_created(transaction, volume, plan.target, has_data=plan.source == plan.target)
                 copy = copy_on(transaction, volume, plan.target)
                 if copy is None or plan.source == plan.target:
                     continue

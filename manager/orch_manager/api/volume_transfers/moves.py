@@ -77,7 +77,7 @@ class Move(Transfer):
         if request.kind == request.KIND_EVACUATE:
             await self._evacuate(source)
         else:
-            source = source or self._only(await self._holders(request.name))
+            source = source or self._only(await self._nodes_with_data(request.name))
             await self._move(request.name, source, target, force=request.force)
 
     async def _evacuate(self, source: str) -> None:
@@ -97,7 +97,7 @@ class Move(Transfer):
         old, new = copy_on(self._store, name, source), copy_on(self._store, name, target)
         is_stale = old is not None and old.state == STALE
         is_replaced = old is not None and old.state in REPLACED
-        is_in_place = source == target and not is_replaced and source in await self._holders(name)
+        is_in_place = source == target and not is_replaced and source in await self._nodes_with_data(name)
         has_moved = is_stale and new is not None and new.state == CURRENT
         if is_in_place or has_moved:
             self._streams.say(f"Volume {name} is already on {self._name(target)}.")

@@ -212,8 +212,8 @@ def other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> 
 def beside_companions(reader: StoreReader, volumes: Sequence[str], source: str, targets: list[str]) -> list[str]:
     """Narrows the targets for a lost node's volumes to those that already have another volume of their tasks."""
     needed = other_volumes(reader, volumes, source)
-    holders = {copy.node_id for name in needed for copy in current_copies(reader, name)}
-    return [node_id for node_id in targets if node_id in holders] or targets
+    data_nodes = {copy.node_id for name in needed for copy in current_copies(reader, name)}
+    return [node_id for node_id in targets if node_id in data_nodes] or targets
 
 
 def is_bound_to_node(reader: StoreReader, volume: str, node_id: str) -> bool:

@@ -67,7 +67,7 @@ class Restore(Transfer):
     async def _check_new_name(self) -> None:
         name = self._request.new_name
         await self._check_name(name)
-        if copies_of(self._store, name) or await self._holders(name):
+        if copies_of(self._store, name) or await self._nodes_with_data(name):
             raise AlreadyExists(self._what, f"volume {name} exists", "give --as another name")
 
     # ---- which backups -------------------------------------------------------------------------------
@@ -155,8 +155,8 @@ class Restore(Transfer):
     async def _source(self, volumes: Sequence[str], target: str) -> str:
         """Returns the node whose copies are replaced, which may be down or removed. Empty if there are no copies."""
         for name in volumes:
-            if holders := _places(self._store, name) or await self._holders(name):
-                return target if target in holders else self._only(holders, "--node")
+            if data_nodes := _places(self._store, name) or await self._nodes_with_data(name):
+                return target if target in data_nodes else self._only(data_nodes, "--node")
         return ""
 
     async def _volumes_beside(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
@@ -263,15 +263,15 @@ class Restore(Transfer):
     async def _has_data(self, name: str, node_id: str) -> bool:
         return not all(volume.is_empty for volume in await self._listed(name, node_id))
 
-    async def _warn_about_source(self, plan: Plan, holder: str) -> None:
-        """`holder` is the node whose copies the volumes' tasks are tied to at this moment."""
+    async def _warn_about_source(self, plan: Plan, data_node: str) -> None:
+        """`data_node` is the node whose copies the volumes' tasks are tied to at this moment."""
         source = self._store.get(Node, plan.source)
         node = self._name(plan.source)
         if plan.source == plan.target or node_is_up(source):
             return
         if source is not None:
             await self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
-        others = await self._read(planning.other_volumes, plan.volumes, holder)
+        others = await self._read(planning.other_volumes, plan.volumes, data_node)
         if awaited := ", ".join(name for name in others if _places(self._store, name) == [plan.source]):
             await self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to continue")
 

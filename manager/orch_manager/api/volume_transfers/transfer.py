@@ -126,7 +126,7 @@ class Transfer(ABC):
     async def _check_access(self, volumes: Sequence[str], *node_ids: str) -> None:
         await self._read(planning.check_access, current_call().caller, self._kind, volumes, *node_ids)
 
-    async def _holders(self, name: str) -> list[str]:
+    async def _nodes_with_data(self, name: str) -> list[str]:
         """Returns the nodes that have a volume's data. Anonymous volumes, for example, are not on record."""
         node_calls = self._leader.node_calls
         if copies_of(self._store, name):
@@ -151,18 +151,18 @@ class Transfer(ABC):
         except OrchError:
             return False
 
-    def _only(self, holders: Sequence[str], option: str = "--from") -> str:
-        if len(holders) == 1:
-            return holders[0]
+    def _only(self, data_nodes: Sequence[str], option: str = "--from") -> str:
+        if len(data_nodes) == 1:
+            return data_nodes[0]
         lost = lost_copies(self._store, self._request.name)
-        if lost and not holders:
+        if lost and not data_nodes:
             advice = loss_advice(lost[0].volume, has_standby=has_standby(self._store, lost[0]))
             raise FailedPrecondition(self._what, f"it was lost with {lost[0].node_name}", advice)
         others = [copy.node_id for copy in copies_of(self._store, self._request.name)]
-        if not holders and not others:
+        if not data_nodes and not others:
             raise NotFound(self._what, "no node has it", "`orch volume ls` lists the volumes")
-        nodes = ", ".join(sorted(map(self._name, holders or others)))
-        why = f"it has copies on {nodes}" if holders else f"it has only copies that are no longer in use, on {nodes}"
+        nodes = ", ".join(sorted(map(self._name, data_nodes or others)))
+        why = f"it has copies on {nodes}" if data_nodes else f"it has only copies that are no longer in use, on {nodes}"
         raise FailedPrecondition(self._what, why, f"choose one with {option} NODE")
 
     async def _warn(self, *texts: str) -> None:

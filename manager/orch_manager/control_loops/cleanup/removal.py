@@ -51,8 +51,8 @@ class RemovalLoop:
         """Schedules a full scan, in case a removal was interrupted."""
         self._dirty = True
         self._services = {service.id: None for service in reader.all(Service) if service.pending_delete}
-        holders = {copy.node_id for copy in reader.all(VolumeCopy)}
-        self._removed_nodes = {key: key for key in sorted(holders) if reader.get(Node, key) is None}
+        data_nodes = {copy.node_id for copy in reader.all(VolumeCopy)}
+        self._removed_nodes = {key: key for key in sorted(data_nodes) if reader.get(Node, key) is None}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Schedules a scan when an object is marked for removal, or when what has kept one changes."""

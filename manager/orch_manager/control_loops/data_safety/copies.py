@@ -47,7 +47,7 @@ def dependent_tasks(
         for replica in survey.replicas(service, names):
             task = replica.task
             key = (task.service_name, *local_volumes(task))
-            is_tied = any(volume in names and holders == {node_id} for volume, holders in replica.affinity.needs)
+            is_tied = any(volume in names and data_nodes == {node_id} for volume, data_nodes in replica.affinity.needs)
             if key in known or not is_tied:
                 continue
             is_excluded = replica.obstacle is not None and not replica.affinity.lost

@@ -106,7 +106,7 @@ class Survey:
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
         #: For each volume that is loaded, the nodes with a current copy.
-        self._holders: dict[str, set[str]] = {}
+        self._nodes_with_data: dict[str, set[str]] = {}
         self._suitable: dict[tuple[Requirements, ...], list[Node]] = {}
         self._numbers_in = cache(_numbers_in)
 
@@ -193,9 +193,9 @@ class Survey:
 
     def _load(self, volumes: Collection[str]) -> None:
         for volume in volumes:
-            if volume not in self._holders:
+            if volume not in self._nodes_with_data:
                 copies = copies_of(self._reader, volume)
-                self._holders[volume] = {copy.node_id for copy in copies if copy.state == CURRENT}
+                self._nodes_with_data[volume] = {copy.node_id for copy in copies if copy.state == CURRENT}
                 for copy in copies:
                     self._nodes.volumes.put_copy(copy)
 
@@ -236,31 +236,31 @@ class Survey:
             return False
         if affinity.lost:
             return True  # once the data is back, or given up
-        holders = dict(affinity.needs).get(volume)
-        if holders is None:
+        data_nodes = dict(affinity.needs).get(volume)
+        if data_nodes is None:
             return not affinity.needs  # another volume keeps the replicas together
-        return 0 < _most_per_node(service) * len(self._holders[volume]) < task.slot
+        return 0 < _most_per_node(service) * len(self._nodes_with_data[volume]) < task.slot
 
     def _obstacle(self, affinity: Affinity, rules: tuple[Requirements, ...]) -> Obstacle | None:
         if affinity.lost:
             return Obstacle(affinity.needs[0][0], affinity.lost)
-        for volume, holders in affinity.needs:
-            if all(self._broken_rule(rules, node_id) for node_id in holders):
-                source = min(holders)
+        for volume, data_nodes in affinity.needs:
+            if all(self._broken_rule(rules, node_id) for node_id in data_nodes):
+                source = min(data_nodes)
                 return self._away(volume, source, self._broken_rule(rules, source), self._suitable_nodes(rules))
         if not affinity.needs or affinity.node_ids:
             return None
-        first, holders = affinity.needs[0]
-        target = self._nodes.infos[min(holders)].node
-        volume, holders = next(need for need in affinity.needs if target.id not in need[1])
-        return self._away(volume, min(holders), f"apart from volume {first}", [target])
+        first, data_nodes = affinity.needs[0]
+        target = self._nodes.infos[min(data_nodes)].node
+        volume, data_nodes = next(need for need in affinity.needs if target.id not in need[1])
+        return self._away(volume, min(data_nodes), f"apart from volume {first}", [target])
 
     def _away(self, volume: str, source_id: str, reason: str, targets: list[Node]) -> Obstacle:
         source = node_name(self._reader, source_id)
         why = f"volume {volume} is on {source} ({reason})"
         if not targets:
             return Obstacle(volume, why)
-        taken = self._holders[volume]
+        taken = self._nodes_with_data[volume]
         target = next((node for node in targets if node.id not in taken), targets[0])
         option = f"--from {source} " if len(taken) > 1 else ""
         return Obstacle(volume, why, f"orch volume move {option}{volume} {node_name(self._reader, target.id)}")

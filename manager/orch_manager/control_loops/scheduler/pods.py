@@ -31,7 +31,7 @@ def _vetoes(sidecar: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
     blocked = affinities.blocked if needs else affinities.unfit
     for node_id, info in nodes.infos.items():
         reasons = [check(requirements, info) for check in checks]
-        reasons += [f"no data of volume {volume}" for volume, holders in needs if node_id not in holders]
+        reasons += [f"no data of volume {volume}" for volume, data_nodes in needs if node_id not in data_nodes]
         if reason := next(filter(None, reasons), blocked.get(node_id)):
             yield node_id, f"{reason} for {sidecar.service_name}"
 

@@ -1,4 +1,4 @@
-"""Volume affinity: restricts a task to the nodes that hold its data, and explains why it waits for them.
+"""Volume affinity: restricts a task to the nodes that have its data, and explains why it waits for them.
 
 On another node, a task would silently get an empty volume of the same name. So it takes the first of these:
 
@@ -217,9 +217,9 @@ class Affinities:
         for volume in self._volumes:
             if not is_on_btrfs(index.policies(volume)):
                 continue
-            holders = {site.node_id for site in index.sites(volume)}
+            data_nodes = {site.node_id for site in index.sites(volume)}
             for key, info in self._nodes.infos.items():
-                if key not in holders and (problem := pool_problem(info.node)):
+                if key not in data_nodes and (problem := pool_problem(info.node)):
                     found[key] = f"no btrfs for volume {volume} ({problem})"
         return found | self.blocked
 
@@ -280,8 +280,8 @@ class Affinities:
     def refusals(self, affinity: Affinity) -> list[Refusal]:
         """Returns what the filters have against the nodes with a waiting task's data."""
         if affinity.lost:
-            volume, holders = affinity.needs[0]
-            return [refusal("lost", "lost with its node", sorted(holders), volume)]
+            volume, data_nodes = affinity.needs[0]
+            return [refusal("lost", "lost with its node", sorted(data_nodes), volume)]
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids[: defaults.TASK_REFUSALS])
         rejections = {info.node.id: first_rejection(self._requirements, info) for info in infos}
         return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if each.reason]

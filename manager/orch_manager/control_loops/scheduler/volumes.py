@@ -27,7 +27,7 @@ from orch_proto.specs_pb2 import VolumeSpec
 
 @dataclass(slots=True)
 class Site:
-    """A node that holds a volume's data, or will once the tasks that are assigned to it have started."""
+    """A node that has a volume's data, or will once the tasks that are assigned to it have started."""
 
     node_id: str
     #: See `VolumeCopy.is_shared`.
@@ -153,7 +153,7 @@ class VolumeIndex:
         return next(iter(nodes.values()), "")
 
     def sites(self, volume: str) -> list[Site]:
-        """Returns the nodes that hold a volume's data."""
+        """Returns the nodes that have a volume's data."""
         found = {
             node_id: Site(node_id, copy.is_shared, {entry.service_name: set(entry.slots) for entry in copy.replicas})
             for node_id, copy in self.copies(volume).items()
