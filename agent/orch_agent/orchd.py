@@ -296,7 +296,7 @@ class Orchd:
         except FailedPrecondition as error:
             if manager.locked:
                 reason = "the key does not unlock this manager's state"
-                advice = "on a manager that is unlocked, `orch --stale cluster lock --show` prints the key"
+                advice = "on a manager that is unlocked, `orch --stale cluster unlock-key` prints the key"
                 raise InvalidArgument("cannot unlock", reason, advice) from error
             raise
 
@@ -470,7 +470,7 @@ def _check_client_certificate(request: daemon.JoinClusterRequest) -> None:
     what = "cannot join a cluster"
     files = (request.datastore_cert_file, request.datastore_key_file)
     if any(files) and not all(files):
-        advice = "give both --datastore-certfile and --datastore-keyfile"
+        advice = "give both --datastore-cert-file and --datastore-key-file"
         raise InvalidArgument(what, "a client certificate and its key belong together", advice)
     for path in filter(None, files):
         if not Path(path).is_file():

@@ -20,6 +20,8 @@ class Subcommand(NamedTuple):
     aliases: tuple[str, ...] = ()
     #: Names that work without the group, as in ``orch deploy``.
     shortcuts: tuple[str, ...] = ()
+    #: Shortcuts that Docker has, and that work, but that help and completion omit.
+    hidden_shortcuts: tuple[str, ...] = ()
     #: Whether ``orch --help`` lists the first shortcut.
     common: bool = False
     #: Whether help, completion and the man page omit the command.
@@ -56,11 +58,12 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "plan": Subcommand(
                 "stack.deploy:PLAN", "Show what a deploy would change", shortcuts=("plan",), common=True
             ),
-            "ls": Subcommand("stack.manage:LS", "List stacks", aliases=("list",)),
+            "ls": Subcommand("stack.manage:LS", "List stacks", aliases=("list",), shortcuts=("ls",)),
             "ps": Subcommand("stack.manage:PS", "List the tasks of a stack"),
             "services": Subcommand("stack.manage:LIST_SERVICES", "List the services of a stack"),
-            "rm": Subcommand(
-                "stack.remove:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
+            "rm": Subcommand("stack.remove:RM", "Remove stacks", aliases=("remove",)),
+            "down": Subcommand(
+                "stack.remove:DOWN", "Remove a stack; by default, the one that `orch up` deploys", shortcuts=("down",)
             ),
             "stop": Subcommand("stack.manage:STOP", "Stop a stack or some of its services for maintenance"),
             "start": Subcommand("stack.manage:START", "Start what `orch stack stop` has stopped"),
@@ -69,7 +72,6 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "history": Subcommand("stack.releases:HISTORY", "List the releases of a stack and their status"),
             "diff": Subcommand("stack.releases:DIFF", "Compare two releases of a stack, or one with what runs"),
             "rollback": Subcommand("stack.deploy:ROLLBACK", "Return a stack to an earlier release"),
-            "promote": Subcommand("service:PROMOTE_STACK", "Promote the canaries of all its services"),
         },
     ),
     "service": CommandGroup(
@@ -81,16 +83,27 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ps": Subcommand("service:PS", "List the tasks of services"),
             "inspect": Subcommand("inspect:SERVICE", "Show details of services"),
             "logs": Subcommand("logs:LOGS", "Show the logs of a service or task", shortcuts=("logs",), common=True),
-            "scale": Subcommand("service:SCALE", "Set the number of replicas"),
+            "scale": Subcommand("service:SCALE", "Set the number of replicas", shortcuts=("scale",)),
             "rebalance": Subcommand(
                 "rebalance:REBALANCE", "Spread replicas evenly over the nodes", shortcuts=("rebalance",)
             ),
             "rollback": Subcommand("service:ROLLBACK", "Return services to the last version that ran"),
-            "promote": Subcommand("service:PROMOTE", "Continue an update past its canaries"),
-            "pause": Subcommand("service:PAUSE", "Pause a rolling update"),
-            "resume": Subcommand("service:RESUME", "Continue a paused update"),
             "restart": Subcommand("service:RESTART", "Replace all tasks in a rolling update"),
             "rm": Subcommand("service:RM", "Remove services", aliases=("remove",)),
+        },
+    ),
+    "rollout": CommandGroup(
+        "Control the rolling update of a stack or service",
+        {
+            "pause": Subcommand("rollout:PAUSE", "Pause a rollout"),
+            "resume": Subcommand("rollout:RESUME", "Continue a paused rollout"),
+            "promote": Subcommand("rollout:PROMOTE", "Continue a rollout past its canaries"),
+            "undo": Subcommand(
+                "rollout:UNDO",
+                "Roll a stack or service back to what last succeeded",
+                aliases=("rollback",),
+                shortcuts=("rollback",),
+            ),
         },
     ),
     "job": CommandGroup(
@@ -110,7 +123,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "start": Subcommand("task.run:START", "Start stopped containers from orch run", shortcuts=("start",)),
             "stop": Subcommand("task.run:STOP", "Stop containers from orch run", shortcuts=("stop",)),
             "restart": Subcommand("task.run:RESTART", "Restart containers from orch run", shortcuts=("restart",)),
-            "rename": Subcommand("task.run:RENAME", "Rename a container from orch run", shortcuts=("rename",)),
+            "rename": Subcommand("task.run:RENAME", "Rename a container from orch run", hidden_shortcuts=("rename",)),
             "rm": Subcommand("task.run:RM", "Remove containers from orch run", shortcuts=("rm",)),
             "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",), common=True),
             "attach": Subcommand("task.attach:ATTACH", "Attach to a task's input and output", shortcuts=("attach",)),
@@ -123,8 +136,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
                 "task.stats:STATS", "Show the resource usage of tasks", shortcuts=("stats",), common=True
             ),
             "kill": Subcommand("task.pause:KILL", "Send a signal to tasks", shortcuts=("kill",)),
-            "pause": Subcommand("task.pause:PAUSE", "Pause tasks", shortcuts=("pause",)),
-            "unpause": Subcommand("task.pause:UNPAUSE", "Resume paused tasks", shortcuts=("unpause",)),
+            "pause": Subcommand("task.pause:PAUSE", "Pause tasks", hidden_shortcuts=("pause",)),
+            "unpause": Subcommand("task.pause:UNPAUSE", "Resume paused tasks", hidden_shortcuts=("unpause",)),
         },
         aliases=("container",),
     ),
@@ -154,7 +167,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "load": Subcommand("image.transfer:LOAD", "Load images from an archive", shortcuts=("load",)),
             "save": Subcommand("image.transfer:SAVE", "Save images to an archive", shortcuts=("save",)),
             "import": Subcommand(
-                "image.transfer:IMPORT", "Create an image from a file system archive", shortcuts=("import",)
+                "image.transfer:IMPORT", "Create an image from a file system archive", hidden_shortcuts=("import",)
             ),
             "build": Subcommand("image.build:BUILD", "Build an image from a Dockerfile", shortcuts=("build",)),
             "inspect": Subcommand("inspect:IMAGE", "Show details of images"),
@@ -196,12 +209,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ca": Subcommand("route:CA", "Print the root certificate of the local CA, for clients to trust"),
         },
     ),
-    "domain": CommandGroup(
+    "dns-zone": CommandGroup(
         "Manage DNS zones, for certificates of wildcards and private hosts",
         {
-            "dns": Subcommand("domain:DNS", "Set the DNS provider of a zone, and its credentials"),
-            "ls": Subcommand("domain:LS", "List DNS zones", aliases=("list",)),
-            "rm": Subcommand("domain:RM", "Remove a DNS zone and its credentials", aliases=("remove",)),
+            "create": Subcommand("dns_zone:CREATE", "Add a DNS zone with its provider", aliases=("add",)),
+            "update": Subcommand("dns_zone:UPDATE", "Change the credentials, provider or resolvers of a DNS zone"),
+            "ls": Subcommand("dns_zone:LS", "List DNS zones", aliases=("list",)),
+            "rm": Subcommand("dns_zone:RM", "Remove a DNS zone and its credentials", aliases=("remove",)),
         },
     ),
     "secret": CommandGroup(
@@ -242,17 +256,30 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "backup": CommandGroup(
         "Manage backups of volumes and the cluster",
         {
-            "target": Subcommand("backup:TARGET", "Show or set where backups go"),
             "ls": Subcommand("backup:LS", "List the last backups, or all those of a volume", aliases=("list",)),
             "run": Subcommand("backup:RUN", "Back up now"),
+            "save": Subcommand("cluster.recovery:SAVE", "Save the cluster state to a file"),
+            "key": Subcommand("backup:KEY", "Print the recovery key, which decrypts the backups at the target"),
             "check": Subcommand("backup:CHECK", "Read and verify the backups at the target"),
             "resume": Subcommand("backup:RESUME", "Resume backups and schedules after a restore of the cluster"),
         },
     ),
+    "backup target": CommandGroup(
+        "Manage where backups are stored",
+        {
+            "set": Subcommand("backup:SET_TARGET", "Set the backup target, or replace its credentials"),
+            "show": Subcommand("backup:SHOW_TARGET", "Print the URL of the backup target"),
+            "rm": Subcommand(
+                "backup:REMOVE_TARGET", "Forget the target and the recovery key; the backups stay", aliases=("remove",)
+            ),
+        },
+        default="show",
+    ),
     "team": CommandGroup(
         "Manage teams and what their stacks may use",
         {
-            "set": Subcommand("team:SET", "Create or change a team"),
+            "create": Subcommand("team:CREATE", "Create a team"),
+            "update": Subcommand("team:UPDATE", "Change the permissions and the quota of a team"),
             "ls": Subcommand("team:LS", "List teams and the usage of their quotas", aliases=("list",)),
             "inspect": Subcommand("team:INSPECT", "Show all that a team's members can do"),
             "rm": Subcommand("team:RM", "Remove teams", aliases=("remove",)),
@@ -261,7 +288,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "notify": CommandGroup(
         "Manage notifications about problems",
         {
-            "add": Subcommand("notify:ADD", "Send a message to a URL when a problem appears and when it clears"),
+            "create": Subcommand(
+                "notify:CREATE", "Send a message to a URL when a problem appears and when it clears", aliases=("add",)
+            ),
             "ls": Subcommand("notify:LS", "List destinations and their last delivery", aliases=("list",)),
             "rm": Subcommand("notify:RM", "Remove destinations", aliases=("remove",)),
             "test": Subcommand("notify:TEST", "Send a test message"),
@@ -279,23 +308,25 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
                 "cluster.trust:TOKEN", "Show or rotate a join token (alias: join-token)", aliases=("join-token",)
             ),
             "ca": Subcommand("cluster.trust:CA", "Show or rotate the root certificate"),
-            "backup": Subcommand("cluster.recovery:BACKUP", "Save the cluster state to a file"),
             "restore": Subcommand("cluster.recovery:RESTORE", "Restore a cluster from a backup"),
             "recover": Subcommand(
                 "cluster.recovery:RECOVER", "Recover from the permanent loss of most managers (not on etcd)"
             ),
             "migrate": Subcommand("cluster.migrate:MIGRATE", "Move the state to etcd, or back to the managers"),
-            "lock": Subcommand("cluster.lock:LOCK", "Require an unlock key when managers start"),
             "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),
+            "unlock-key": Subcommand("cluster.unlock_key:UNLOCK_KEY", "Show or rotate the unlock key"),
         },
         aliases=("swarm",),
     ),
-    "cluster user": CommandGroup(
+    "user": CommandGroup(
         "Manage the users who connect with a certificate",
         {
-            "add": Subcommand("cluster.users:ADD", "Add a user, or issue another certificate to one"),
-            "ls": Subcommand("cluster.users:LS", "List users", aliases=("list",)),
-            "rm": Subcommand("cluster.users:RM", "Remove users and end their connections", aliases=("remove",)),
+            "create": Subcommand("user:CREATE", "Create a user, and write their context file", aliases=("add",)),
+            "renew": Subcommand(
+                "user:RENEW", "Issue another certificate to a user, or change their role or team", aliases=("update",)
+            ),
+            "ls": Subcommand("user:LS", "List users", aliases=("list",)),
+            "rm": Subcommand("user:RM", "Remove users and end their connections", aliases=("remove",)),
         },
     ),
     "context": CommandGroup(
@@ -314,7 +345,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "doctor": CommandGroup(
         "Diagnose problems",
         {
-            "all": Subcommand("doctor:ALL", "Run all checks that apply to the cluster"),
+            "all": Subcommand("doctor:ALL", "Run all checks that apply to the cluster", hidden=True),
             "etcd": Subcommand("doctor:ETCD", "Check etcd's members, latency, space and client certificates"),
             "network": Subcommand("doctor:NETWORK", "Test the network between nodes"),
         },

@@ -22,7 +22,7 @@ _SHORTCUTS = {
     shortcut: (group_name, name)
     for group_name, group in GROUPS.items()
     for name, command in group.commands.items()
-    for shortcut in command.shortcuts
+    for shortcut in (*command.shortcuts, *command.hidden_shortcuts)
 }
 
 

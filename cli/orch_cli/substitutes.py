@@ -7,7 +7,18 @@ from typing import Final
 
 #: The new spelling of each old flag. A row applies to every command that has the new flag.
 RENAMED_FLAGS: Final = {
+    "--acme-ca": "--acme-ca-file",
+    "--advertise-address": "--advertise-addr",
+    "--ca": "--ca-file",
+    "--cert": "--cert-file",
+    "--datastore-cafile": "--datastore-ca-file",
+    "--datastore-certfile": "--datastore-cert-file",
+    "--datastore-keyfile": "--datastore-key-file",
     "--file": "--compose-file",
+    "--force": "--yes",
+    "--key": "--key-file",
+    "--last": "--tail",
+    "--listen-address": "--listen-addr",
 }
 
 _BUILD: Final = "describe the changes in a Dockerfile and use `orch build`"
@@ -30,7 +41,11 @@ SUBSTITUTES: Final = {
     "builder build": "use `orch build`",
     "buildx": "use `orch build`",
     "checkpoint": "orch cannot save running processes; `orch pause` freezes a task",
-    "cluster unlock-key": "use `orch cluster lock --show`, or `orch cluster lock --rotate`",
+    "cluster backup": "use `orch backup save FILE`",
+    "cluster lock": "use `orch cluster update --autolock`; `orch cluster unlock-key` shows or rotates the key",
+    "cluster user": "use `orch user`",
+    "domain": "use `orch dns-zone`",
+    "team set": "use `orch team create` or `orch team update`",
     "compose": "use `orch up` and `orch down`; orch reads Compose files",
     "context show": "use `orch context inspect -f '{{.Name}}'`",
     "context update": "use `orch context rm`, then `orch context create`",

@@ -70,11 +70,11 @@ def _orchd_command(playground: PlaygroundRecord, node: NodeLayout) -> list[str]:
     command = [
         *(str(tools.scripts_directory() / "orchd"), "--state-dir", str(node.state_dir), "--run-dir", str(node.run_dir)),
         *("--cgroup-parent", node.cgroup_parent, "--hostname", node.hostname),
-        *("--advertise-address", str(node.address)),
+        *("--advertise-addr", str(node.address)),
     ]
     if playground.show_metrics:
-        command += ["--metrics-address", node.metrics_address]
-        command += ["--manager-metrics-address", node.manager_metrics_address]
+        command += ["--metrics-addr", node.metrics_address]
+        command += ["--manager-metrics-addr", node.manager_metrics_address]
     return command
 
 

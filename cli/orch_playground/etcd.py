@@ -43,8 +43,8 @@ def options(layout: Layout) -> tuple[str, ...]:
     """Returns the options that point `orch cluster init`, `restore` or `migrate` at the playground's etcd."""
     spec = datastore_spec(layout)
     return (
-        *("--datastore", ",".join(spec.endpoints), "--datastore-cafile", spec.ca_file),
-        *("--datastore-certfile", spec.cert_file, "--datastore-keyfile", spec.key_file),
+        *("--datastore", ",".join(spec.endpoints), "--datastore-ca-file", spec.ca_file),
+        *("--datastore-cert-file", spec.cert_file, "--datastore-key-file", spec.key_file),
     )
 
 

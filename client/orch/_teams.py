@@ -9,7 +9,7 @@ from orch._connection.connection import Connection
 from orch._objects import repeat_if_out_of_date
 from orch_proto.control_pb2 import ListTeamsRequest, RemoveTeamRequest, SetTeamRequest, TeamChange, TeamSummary
 from orch_proto.specs_pb2 import Team
-from orch_rpc.errors import NotFound, rpc_errors
+from orch_rpc.errors import AlreadyExists, NotFound, rpc_errors
 
 
 class Teams:
@@ -30,7 +30,7 @@ class Teams:
                 return summary
         raise NotFound(f"cannot find team '{name}'", "no team has this name", "list them with orch team ls")
 
-    async def set(
+    async def create(
         self,
         name: str,
         edit: Callable[[Team], object] | None = None,
@@ -39,7 +39,7 @@ class Teams:
         kept: Sequence[str] = (),
         force: bool = False,
     ) -> TeamChange:
-        """Creates or changes a team.
+        """Creates a team.
 
         Args:
             name: the team's name, such as ``shop``. Its stacks are named ``shop``, ``shop-*`` and ``shop_*``.
@@ -49,18 +49,49 @@ class Teams:
             force: accept privileges that make its members administrators.
 
         Raises:
+            AlreadyExists: a team has this name.
             InvalidArgument: a setting is not valid.
             FailedPrecondition: it overlaps with another team, needs `adopt` or `force`, or a service would exceed it.
         """
+        return await self._save(name, edit, adopt=adopt, kept=kept, force=force, is_new=True)
+
+    async def update(
+        self,
+        name: str,
+        edit: Callable[[Team], object] | None = None,
+        *,
+        adopt: bool = False,
+        kept: Sequence[str] = (),
+        force: bool = False,
+    ) -> TeamChange:
+        """Changes a team. The arguments and errors are those of `create`, but a missing team raises `NotFound`."""
+        return await self._save(name, edit, adopt=adopt, kept=kept, force=force, is_new=False)
+
+    async def _save(
+        self,
+        name: str,
+        edit: Callable[[Team], object] | None,
+        *,
+        adopt: bool,
+        kept: Sequence[str],
+        force: bool,
+        is_new: bool,
+    ) -> TeamChange:
+        action = f"{'create' if is_new else 'update'} the team {name}"
 
         async def attempt() -> TeamChange:
+            # The manager refuses the request if `previous` is out of date, so these checks cannot lose a race.
             previous = next((summary.team for summary in await self.list() if summary.team.name == name), None)
+            if is_new and previous is not None:
+                raise AlreadyExists(f"cannot {action}", "it already exists", f"change it with: orch team update {name}")
+            if not is_new and previous is None:
+                raise NotFound(f"cannot {action}", "there is no such team", f"create it with: orch team create {name}")
             request = SetTeamRequest(
                 team=previous or Team(name=name), previous=previous, adopt=adopt, kept=kept, force=force
             )
             if edit is not None:
                 edit(request.team)
-            with rpc_errors(f"set the team {name}"):
+            with rpc_errors(action):
                 return await self._connection.control.SetTeam(request)
 
         return await repeat_if_out_of_date(attempt)

@@ -38,7 +38,7 @@ def checked_spec(spec: DatastoreSpec) -> DatastoreSpec:
         raise InvalidDatastore(_WHAT, "an http:// endpoint does not use TLS", "write https:// for all endpoints")
     if bool(spec.cert_file) != bool(spec.key_file):
         raise InvalidDatastore(
-            _WHAT, "a client certificate needs its key", "set both --datastore-certfile and --datastore-keyfile"
+            _WHAT, "a client certificate needs its key", "set both --datastore-cert-file and --datastore-key-file"
         )
     for path in files:
         if not path.startswith("/") or not path.isprintable():

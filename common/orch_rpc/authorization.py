@@ -176,9 +176,9 @@ async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
 def without_team(caller: Caller) -> PermissionDenied:
     """Returns the error for a user with the role deploy but no team, or for a task that names a missing team."""
     why = f"there is no team {caller.team}" if caller.team else "a user with the role deploy must belong to a team"
-    advice = f"ask an admin to run: orch cluster user add {caller.id} --team TEAM"
+    advice = f"ask an admin to run: orch user renew {caller.id} --team TEAM"
     if caller.id.startswith("task:"):
-        advice = "create the team with orch team set, or change the service's x-orch.docker_api_prefix"
+        advice = "create the team with orch team create, or change the service's x-orch.docker_api_prefix"
     return PermissionDenied(f"cannot accept calls from {caller}", why, advice, denial=Denial.ROLE)
 
 
@@ -402,7 +402,7 @@ class _Guard:
             raise Unauthenticated(
                 what,
                 "its certificate has expired",
-                REJOIN if caller.is_node else "ask an admin for a new one: orch cluster user add",
+                REJOIN if caller.is_node else "ask an admin for a new one: orch user create",
                 denial=Denial.EXPIRED,
             )
         if caller.kind is CallerKind.USER:

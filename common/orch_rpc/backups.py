@@ -17,7 +17,7 @@ MAGIC: Final = b"orch backup 1\n"
 FORMAT: Final = 1
 _LENGTH: Final = struct.Struct(">I")
 _MAX_PART_BYTES: Final = 2 * 1024 * 1024
-_ADVICE: Final = "use a complete file created by orch cluster backup"
+_ADVICE: Final = "use a complete file created by orch backup save"
 
 
 @dataclass(frozen=True, slots=True)

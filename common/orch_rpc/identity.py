@@ -109,7 +109,7 @@ class Identity:
         raise Unauthenticated(
             f"cannot connect to the cluster as user {self.name}",
             f"the certificate expired on {day}",
-            "ask an admin for a new one: orch cluster user add",
+            "ask an admin for a new one: orch user create",
         )
 
 

@@ -255,7 +255,7 @@ def bind_tls(server: grpc.aio.Server, address: Address, credentials: grpc.Server
         why = "the port is in use, or the address does not belong to this host"
     if not port:
         raise FailedPrecondition(
-            f"cannot listen on {address}", why, "free the port, or choose another with --listen-address"
+            f"cannot listen on {address}", why, "free the port, or choose another with --listen-addr"
         )
     return port
 

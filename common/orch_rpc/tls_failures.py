@@ -32,7 +32,7 @@ _REASONS: Final[tuple[tuple[str, tuple[str, str]], ...]] = (
         "CERTIFICATE_VERIFY_FAILED",
         (
             "the manager's certificate belongs to another cluster, or the root CA was rotated",
-            "check the address; after a rotation, ask an admin for a new certificate: orch cluster user add",
+            "check the address; after a rotation, ask an admin for a new certificate: orch user create",
         ),
     ),
     (

@@ -1,5 +1,5 @@
 # Prometheus configuration for an orch cluster. Fill in the addresses of your nodes and managers.
-# To scrape another host, start its orchd with --metrics-address and --manager-metrics-address.
+# To scrape another host, start its orchd with --metrics-addr and --manager-metrics-addr.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

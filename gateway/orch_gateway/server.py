@@ -128,7 +128,7 @@ class GatewayServer:
         if connection.refusal:
             connection.deadline = min(connection.deadline, time.monotonic() + _SWEEP_INTERVAL_S)
             error = PermissionDenied(
-                "access is denied", connection.refusal, "ask an admin for a user certificate: orch cluster user add"
+                "access is denied", connection.refusal, "ask an admin for a user certificate: orch user create"
             )
             await self._authenticate(request).report_denial(request.method, request.path, Denial.IDENTITY)
             return error_response(error)

@@ -172,13 +172,13 @@ class EtcdEndpoint:
     def _connection_error(self, error: Exception) -> ExternalDatastoreError:  # noqa: PLR0911  # one for each cause
         alert = str(getattr(error, "reason", ""))
         if isinstance(error, ssl.SSLCertVerificationError):
-            advice = "use the CA that signed it (--datastore-cafile) and a host name or address that it lists"
+            advice = "use the CA that signed it (--datastore-ca-file) and a host name or address that it lists"
             return ExternalDatastoreError(f"has a certificate that is not trusted ({error.verify_message})", advice)
         if "PROTOCOL_VERSION" in alert:
             return ExternalDatastoreError("does not support TLS 1.3", "use Debian's etcd, or version 3.5.8 or later")
         if "ALERT" in alert and not self._tls_files.certificate:
             return ExternalDatastoreError(
-                "requires a client certificate", "set --datastore-certfile and --datastore-keyfile"
+                "requires a client certificate", "set --datastore-cert-file and --datastore-key-file"
             )
         if "ALERT" in alert:
             advice = "use one that etcd's --trusted-ca-file signed for client authentication and that has not expired"

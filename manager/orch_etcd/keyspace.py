@@ -28,7 +28,7 @@ _NONCE = bytes(12)
 _KEY_FILE = Path("data.key")
 RESTORE_ADVICE = (
     "restore a backup with `orch cluster restore`. First try to save a current one from the memory of a manager "
-    "that has not restarted: `orch --stale cluster backup FILE`"
+    "that has not restarted: `orch --stale backup save FILE`"
 )
 
 

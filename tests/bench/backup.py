@@ -49,7 +49,7 @@ def main() -> None:
     options = parser.parse_args()
     with bench_playground(workers=2) as playground:
         (playground.folder / "target").mkdir()
-        playground.orch("backup", "target", str(playground.folder / "target"))
+        playground.orch("backup", "target", "set", str(playground.folder / "target"))
         playground.deploy("bench", STACK.replace("data: {}", "data: {x-orch: {backup: '@monthly'}}"))
         data = playground.node_layout(2).state_dir / "volumes/bench_data/_data"
         steps = commands(playground, data)

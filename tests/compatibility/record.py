@@ -59,17 +59,17 @@ def populate(cluster: Playground, out: Path) -> str:
     (context / "Dockerfile").write_text("FROM scratch\nCOPY index.html /site/\nLABEL purpose=fixture\n")
     run("image", "build", "--tag", "notes:1", str(context))
     run("image", "build", "--tag", "base:1", "--label", "purpose=base", str(context))
-    run("team", "set", "shop", "--tasks=20", "--domain=shop.localhost", "--allow=bind-ro:/bin/busybox", "--force")
-    run("team", "set", "shop", "--ports=8080", "--constraint=node.labels.zone!=private")
-    run("backup", "target", str(cluster.folder / "target"))
+    run("team", "create", "shop", "--tasks=20", "--domain=shop.localhost", "--allow=bind-ro:/bin/busybox", "--force")
+    run("team", "update", "shop", "--ports=8080", "--constraint=node.labels.zone!=private")
+    run("backup", "target", "set", str(cluster.folder / "target"))
     deploy = ("deploy", "--name", "shop", str(shutil.copy(DIRECTORY / "stack.yml", out)))
     run(*deploy, env={"RELEASE": "1"})
-    run("cluster", "user", "add", "--team", "shop", "-o", str(out / "ci.orch-context"), "ci")
-    run("notify", "add", "http://127.0.0.1:9/hook")
+    run("user", "create", "--team", "shop", "-o", str(out / "ci.orch-context"), "ci")
+    run("notify", "create", "http://127.0.0.1:9/hook")
     add_settings(cluster)
     asyncio.run(store_login(cluster.node))
-    run("cluster", "lock")
-    key = run("cluster", "lock", "--rotate", "--quiet").stdout.strip()
+    run("cluster", "update", "--autolock")
+    key = run("cluster", "unlock-key", "--rotate", "--quiet").stdout.strip()
     wait_for(lambda: "encryption_keys.rotated" in cluster.node.log_file.read_text(), "the snapshot of a key rotation")
 
     change_managers(cluster)
@@ -95,10 +95,10 @@ def populate(cluster: Playground, out: Path) -> str:
 def add_settings(cluster: Playground) -> None:
     """Sets what no stack of the cluster uses."""
     run = cluster.orch
-    run("notify", "add", "--name=urgent", "--stack=shop", "--severity=critical", "http://127.0.0.1:9/urgent")
-    run("domain", "dns", "example.com", "--provider=cname", "--resolver=127.0.0.1")
+    run("notify", "create", "--name=urgent", "--stack=shop", "--severity=critical", "http://127.0.0.1:9/urgent")
+    run("dns-zone", "create", "example.com", "--provider=cname", "--resolver=127.0.0.1")
     run("cluster", "update", "--acme-eab-id=recorded", "--acme-eab-key-file=-", stdin="A" * 43)
-    run("team", "set", "former")
+    run("team", "create", "former")
     run("team", "rm", "former")
 
 
@@ -113,7 +113,7 @@ def add_removed_stack(cluster: Playground) -> None:
     stack = {"services": {"app": service}, "volumes": {"data": {"x-orch": {"backup": "@yearly"}}}}
     cluster.orch("deploy", "--grant", "--name", "gone", cluster.file(json.dumps(stack)))
     cluster.orch("backup", "run", "gone_data", limit_s=_LIMIT_S)
-    cluster.orch("stack", "rm", "--volumes", "--force", "gone")
+    cluster.orch("stack", "rm", "--volumes", "--yes", "gone")
 
 
 def add_office(cluster: Playground, out: Path) -> None:
@@ -154,7 +154,7 @@ def change_managers(cluster: Playground) -> None:
 
 def back_up(cluster: Playground, file: Path) -> dict[str, dict[str, Any]]:
     """Writes a backup and returns its objects."""
-    cluster.orch("cluster", "backup", str(file))
+    cluster.orch("backup", "save", str(file))
     _, objects = read_snapshot(io.BytesIO(read_backup(io.BytesIO(file.read_bytes())).data))
     assert {type(item) for item in objects} == set(KINDS), "add the missing kind of object to this script"
     return by_kind(objects)
@@ -210,7 +210,7 @@ async def history(node: NodeLayout) -> dict[str, Any]:
 def record(cluster: Playground, out: Path) -> None:
     manager, worker = cluster.nodes
     expected: dict[str, Any] = {"unlock_key": populate(cluster, out)}
-    expected["recovery_key"] = cluster.orch("backup", "target", "--show-key").stdout.strip()
+    expected["recovery_key"] = cluster.orch("backup", "key").stdout.strip()
 
     def copy_nodes() -> None:
         for node in cluster.nodes:

@@ -28,7 +28,7 @@ class ServedTarget:
     """A target whose server is running."""
 
     target: BackupTarget
-    #: The URL and its options, for `orch backup target` and `orch cluster restore --from`.
+    #: The URL and its options, for `orch backup target set` and `orch cluster restore --from`.
     arguments: tuple[str, ...]
     #: Where the server keeps the repositories.
     directory: Path

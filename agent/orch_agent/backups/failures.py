@@ -38,7 +38,7 @@ NO_PASSWORD: Final = Fault("UNAUTHENTICATED", "the recovery key is empty", "give
 WRONG_KEY: Final = Fault(
     "UNAUTHENTICATED",
     "the recovery key does not open the backups at the target",
-    "use the key that orch backup target printed when these backups began",
+    "use the key that orch backup target set printed when these backups began",
     "wrong password or no key found",
 )
 LOCKED: Final = Fault(

@@ -78,7 +78,7 @@ class ResticRepository:
         if await self._exists(self.name):
             return self
         if self.name != STATE and not await self._exists(STATE):
-            advice = "mount it if it is a directory; if it was emptied, set it again with orch backup target"
+            advice = "mount it if it is a directory; if it was emptied, set it again with orch backup target set"
             raise RelayFailed(failures.UNREACHABLE.code, f"the cluster's backups are not at {self._target.url}", advice)
         if not create:
             raise ResticFailed(failures.NO_REPOSITORY)

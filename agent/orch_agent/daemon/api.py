@@ -197,7 +197,7 @@ async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: A
             )
         stream.write(part.data)
     if first is None or not size:
-        raise InvalidArgument("cannot restore", "the backup is empty", "specify a file created by orch cluster backup")
+        raise InvalidArgument("cannot restore", "the backup is empty", "specify a file created by orch backup save")
     return first
 
 

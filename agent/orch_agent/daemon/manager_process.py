@@ -111,7 +111,7 @@ class ManagerRunner:
     def failure(self) -> str:
         """The reason why the manager is not being restarted, or an empty string."""
         if self.locked:
-            return "the cluster is locked: run orch cluster unlock with the key that `orch cluster lock` printed"
+            return "the cluster is locked: run orch cluster unlock with its unlock key"
         if self._child.last_status == EXIT_REMOVED:
             return "the cluster removed this manager: run orch cluster leave --force, then join again"
         if self._child.last_status == EXIT_STATE_UNUSABLE and (problem := self.problem):

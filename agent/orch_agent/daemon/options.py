@@ -274,18 +274,27 @@ def _parser() -> argparse.ArgumentParser:
     parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
     parser.add_argument("--cgroup-parent", help="parent cgroup for containers")
     parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
-    parser.add_argument("--metrics-address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
-    parser.add_argument("--manager-metrics-address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}")
+    parser.add_argument("--metrics-addr", dest="metrics_address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
     parser.add_argument(
-        "--advertise-address", default="", metavar="HOST[:PORT]", help="address at which other nodes reach this one"
+        "--manager-metrics-addr", dest="manager_metrics_address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}"
+    )
+    parser.add_argument(
+        "--advertise-addr",
+        dest="advertise_address",
+        default="",
+        metavar="HOST[:PORT]",
+        help="address at which other nodes reach this one",
     )
     listen = f"0.0.0.0:{defaults.MANAGER_PORT}"
     parser.add_argument(
-        "--listen-address",
+        "--listen-addr",
+        dest="listen_address",
         default=listen,
         metavar="HOST[:PORT]",
         help="address to listen on when this node is a manager",
     )
+    for name in ("metrics", "manager-metrics", "advertise", "listen"):  # the unit files of 0.2.0 have these spellings
+        parser.add_argument(f"--{name}-address", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     parser.add_argument(
         "--deny",
         action="append",
@@ -366,7 +375,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     values["userns"] |= userns == "true"
     # Only warn, so that a node still starts if its service unit has this option of 0.1.0.
     if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
-        sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
+        sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team update TEAM --allow\n")
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")
     headroom_bytes = int(os.environ.get(POOL_HEADROOM_VARIABLE) or defaults.POOL_HEADROOM_BYTES)
     values["pool"] = PoolOptions(values.pop("btrfs_dir"), headroom_bytes)

@@ -60,7 +60,7 @@ def response_error(
 def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> RegistryError:
     """Returns the error for a denied request, with advice on how to log in."""
     verb = "write" if pushes else "read"
-    log_in = f"orch login --cluster {name.registry}"
+    log_in = f"orch login {name.registry}"
     if not name.repository:  # Only the check of a login names no repository.
         return RegistryDenied(f"the registry {name.registry} rejected the user name or password; try again")
     if has_credentials:

@@ -7,7 +7,7 @@ import sys
 from functools import partial
 from typing import Final
 
-from orch_cli.commands.backup_target import add_target_options, has_target_options, read_recovery_key, read_target
+from orch_cli.commands.backup_target import add_target_options, read_recovery_key, read_target
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
@@ -20,39 +20,39 @@ from orch_proto.backups_pb2 import BackupRecord, SavedBackup
 from orch_support.clock import now_unix_ms
 from orch_support.text import natural_key
 
+_NO_TARGET: Final = "The cluster has no backup target. To set one: orch backup target set URL"
+
 # ---- target ------------------------------------------------------------------------------------------
 
 
-def _configure_target(parser: argparse.ArgumentParser) -> None:
+def _configure_set_target(parser: argparse.ArgumentParser) -> None:
     text = "s3:https://HOST/BUCKET, sftp:USER@HOST:PATH, or a directory that every node has mounted"
-    parser.add_argument("url", metavar="URL", nargs="?", help=text)
-    action = parser.add_mutually_exclusive_group()
-    action.add_argument("--show-key", action="store_true", help="print the recovery key")
-    action.add_argument("--rm", action="store_true", help="forget the target and the key; the backups stay")
+    parser.add_argument("url", metavar="URL", help=text)
     add_target_options(parser)
 
 
-async def _run_target(arguments: argparse.Namespace) -> int:
-    if arguments.url is not None:
-        return await _set_target(arguments)
-    if has_target_options(arguments):
-        raise UsageError("cannot set the backup target", "the URL is missing", "give it along with the credentials")
+async def _run_show_target(arguments: argparse.Namespace, *, key: bool) -> int:
     async with connect(arguments) as cluster:
-        target = await cluster.backups.target(with_key=arguments.show_key)
-        if not target.url:
-            note("The cluster has no backup target. To set one: orch backup target URL")
-            return EXIT_OK if arguments.rm else EXIT_ERROR
-        if arguments.rm:
-            await cluster.backups.remove_target()
-            print(f"Removed the target. Its backups stay at {target.url}, and need their recovery key.")
-        else:
-            print(target.recovery_key if arguments.show_key else target.url)
+        target = await cluster.backups.target(with_key=key)
+    if not target.url:
+        note(_NO_TARGET)
+        return EXIT_ERROR
+    print(target.recovery_key if key else target.url)
     return EXIT_OK
 
 
-async def _set_target(arguments: argparse.Namespace) -> int:
-    if arguments.show_key or arguments.rm:
-        raise UsageError("cannot set the backup target", "--show-key and --rm take no URL")
+async def _run_remove_target(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        target = await cluster.backups.target()
+        if not target.url:
+            note(_NO_TARGET)
+            return EXIT_OK
+        await cluster.backups.remove_target()
+    print(f"Removed the target. Its backups stay at {target.url}, and need their recovery key.")
+    return EXIT_OK
+
+
+async def _run_set_target(arguments: argparse.Namespace) -> int:
     target = read_target(arguments.url, arguments)
     key = read_recovery_key(arguments)
     async with connect(arguments) as cluster:
@@ -65,7 +65,7 @@ async def _set_target(arguments: argparse.Namespace) -> int:
         note("Keep this recovery key outside the cluster. Without it, nobody can read the backups:")
         print(response.recovery_key)
     else:
-        note("The recovery key stays the same, and was not printed. To print it: orch backup target --show-key")
+        note("The recovery key stays the same, and was not printed. To print it: orch backup key")
     return EXIT_OK
 
 
@@ -140,7 +140,9 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     elif info.troubled_backups:
         note("To see what is wrong: orch status")
     elif not records and not arguments.quiet:
-        note("Nothing is backed up. That needs a target (orch backup target URL), and x-orch.backup on each volume.")
+        note(
+            "Nothing is backed up. That needs a target (orch backup target set URL), and x-orch.backup on each volume."
+        )
     return EXIT_OK
 
 
@@ -186,7 +188,7 @@ async def _follow(arguments: argparse.Namespace, *, is_check: bool) -> int:
 
 
 def _configure_resume(parser: argparse.ArgumentParser) -> None:
-    text = "confirm that the cluster which last wrote to the target is gone for good"
+    text = "resume even if another cluster has written to the target; only if that cluster is gone for good"
     parser.add_argument("-f", "--force", action="store_true", help=text)
 
 
@@ -197,7 +199,10 @@ async def _run_resume(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-TARGET: Final = CommandHandler(_configure_target, _run_target)
+SET_TARGET: Final = CommandHandler(_configure_set_target, _run_set_target)
+SHOW_TARGET: Final = CommandHandler(lambda _: None, partial(_run_show_target, key=False))
+REMOVE_TARGET: Final = CommandHandler(lambda _: None, _run_remove_target)
+KEY: Final = CommandHandler(lambda _: None, partial(_run_show_target, key=True))
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 RUN: Final = CommandHandler(_configure_selection, partial(_follow, is_check=False))
 CHECK: Final = CommandHandler(_configure_selection, partial(_follow, is_check=True))

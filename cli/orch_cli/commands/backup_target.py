@@ -1,4 +1,4 @@
-"""The options that say how to reach a backup target, for ``orch backup target`` and ``orch cluster restore``."""
+"""The options that say how to reach a backup target, for ``orch backup target set`` and ``orch cluster restore``."""
 
 from __future__ import annotations
 
@@ -42,6 +42,6 @@ def read_recovery_key(arguments: argparse.Namespace) -> str:
     words = read_text(arguments.key_file).split()
     if arguments.key_file and len(words) != 1:
         why = "it must contain only the key" if words else "it is empty"
-        advice = "while the cluster that made the backups runs, it prints the key: orch backup target --show-key"
+        advice = "while the cluster that made the backups runs, it prints the key: orch backup key"
         raise UsageError(f"cannot read the recovery key from {arguments.key_file}", why, advice)
     return "".join(words)

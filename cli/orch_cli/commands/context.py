@@ -98,27 +98,27 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         metavar="ADDRESS",
         help="a manager's HOST[:PORT] (repeatable), or ssh://[USER@]HOST[:PORT], which needs no certificate",
     )
-    parser.add_argument("--cert", metavar="FILE", help="user certificate (PEM)")
-    parser.add_argument("--key", metavar="FILE", help="private key (PEM)")
-    parser.add_argument("--ca", metavar="FILE", help="root certificate of the cluster (PEM)")
+    parser.add_argument("--cert-file", metavar="FILE", help="user certificate (PEM)")
+    parser.add_argument("--key-file", metavar="FILE", help="private key (PEM)")
+    parser.add_argument("--ca-file", metavar="FILE", help="root certificate of the cluster (PEM)")
     parser.add_argument("--description", default="", metavar="TEXT")
 
 
 def _run_create(arguments: argparse.Namespace) -> int:
     context = Context(arguments.name, tuple(arguments.endpoint), description=arguments.description)
-    files = (arguments.cert, arguments.key, arguments.ca)
+    files = (arguments.cert_file, arguments.key_file, arguments.ca_file)
     has_right_files = not any(files) if context.ssh_url else all(files)
     if not has_right_files:
-        why = "a TCP address needs --cert, --key and --ca, and an ssh address takes none of them"
+        why = "a TCP address needs --cert-file, --key-file and --ca-file, and an ssh address takes none of them"
         raise UsageError(f"cannot create the context {context.name}", why, "see `orch context create --help`")
     if context.ssh_url:
         return _save(context, replace=False)
     context = dataclasses.replace(
         context,
         endpoints=tuple(str(parse_address(each.removeprefix("tcp://"))) for each in arguments.endpoint),
-        certificate=_read(arguments.cert),
-        key=_read(arguments.key),
-        roots=_read(arguments.ca),
+        certificate=_read(arguments.cert_file),
+        key=_read(arguments.key_file),
+        roots=_read(arguments.ca_file),
     )
     return _save(context, replace=False)
 
@@ -148,9 +148,7 @@ def _read(path: str) -> str:
 
 def _configure_import(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the new context")
-    parser.add_argument(
-        "file", metavar="FILE", help="file from orch context export or orch cluster user add; - for stdin"
-    )
+    parser.add_argument("file", metavar="FILE", help="file from orch context export or orch user create; - for stdin")
     parser.add_argument("--replace", action="store_true", help="overwrite an existing context")
 
 

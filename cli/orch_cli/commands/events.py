@@ -36,15 +36,15 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-follow", action="store_true", help="exit after the stored events")
     parser.add_argument("--since", default="", metavar="TIME", help="start at this time (2026-01-31T12:00:00Z or 12h)")
     parser.add_argument("--until", default="", metavar="TIME", help="end at this time")
-    parser.add_argument("-n", "--last", type=int, default=0, metavar="N", help="start with the last N events")
+    parser.add_argument("-n", "--tail", type=int, default=0, metavar="N", help="start with the last N events")
     add_filter_option(parser, EVENT_FILTERS)
     parser.add_argument("--format", default="text", help="text, json or a Go template, such as {{.Action}}")
 
 
 async def _run(arguments: argparse.Namespace) -> int:
     since, until = parse_time_range(arguments.since, arguments.until, "cannot show events")
-    if not 0 <= arguments.last < 2**32 or (arguments.last and arguments.audit):
-        raise UsageError("cannot show events", "--last takes a positive number, and does not apply to --audit")
+    if not 0 <= arguments.tail < 2**32 or (arguments.tail and arguments.audit):
+        raise UsageError("cannot show events", "--tail takes a positive number, and does not apply to --audit")
     if arguments.audit:
         return await _show_audit_log(arguments, since, until)
     template = chosen_template(arguments.format)
@@ -55,7 +55,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             *filters,
             since_unix_ms=since,
             until_unix_ms=until,
-            last=arguments.last,
+            last=arguments.tail,
             min_level=EVENT_LEVEL_DETAIL if arguments.all else EVENT_LEVEL_CHANGE,
             follow=not arguments.no_follow,
         ):

@@ -167,7 +167,9 @@ def _configure_upgrade(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--dry-run", action="store_true", help="only check the nodes, and print what would change")
     parser.add_argument("--skip-down", action="store_true", help="leave out nodes that are down or unhealthy")
-    parser.add_argument("--force", action="store_true", help="restart a manager even if that interrupts the quorum")
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="restart a manager even if that interrupts the quorum"
+    )
 
 
 async def _run_upgrade(arguments: argparse.Namespace) -> int:

@@ -47,7 +47,7 @@ _DESTINATIONS: Final = Listing[Destination](
 )
 
 
-def _configure_add(parser: argparse.ArgumentParser) -> None:
+def _configure_create(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "url",
         metavar="URL",
@@ -69,7 +69,7 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def _run_add(arguments: argparse.Namespace) -> int:
+async def _run_create(arguments: argparse.Namespace) -> int:
     url = sys.stdin.readline() if arguments.url == "-" else arguments.url
     async with connect(arguments) as cluster:
         added = await cluster.notifications.add(
@@ -119,7 +119,7 @@ async def _run_test(arguments: argparse.Namespace) -> int:
     return EXIT_ERROR if any(each.last_delivery.error for each in tested) else EXIT_OK
 
 
-ADD: Final = CommandHandler(_configure_add, _run_add)
+CREATE: Final = CommandHandler(_configure_create, _run_create)
 LS: Final = CommandHandler(add_list_options, _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 TEST: Final = CommandHandler(_configure_test, _run_test)

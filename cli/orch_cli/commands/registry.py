@@ -36,7 +36,6 @@ def _configure_registry(parser: argparse.ArgumentParser) -> None:
 
 def _configure_login(parser: argparse.ArgumentParser) -> None:
     _configure_registry(parser)
-    parser.add_argument("--cluster", action="store_true", help="apply to the whole cluster (required)")
     parser.add_argument("-u", "--username", default="", help="user name (prompted for if omitted)")
     parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input")
 
@@ -44,28 +43,21 @@ def _configure_login(parser: argparse.ArgumentParser) -> None:
 def _configure_logout(parser: argparse.ArgumentParser) -> None:
     _configure_registry(parser)
     owner = parser.add_mutually_exclusive_group()
-    owner.add_argument("--cluster", action="store_true", help="remove the credentials of the whole cluster")
-    owner.add_argument("--stack", metavar="STACK", help="remove those that a stack was deployed with")
-    owner.add_argument("--service", metavar="SERVICE", help="remove those of a service without a stack")
+    owner.add_argument("--stack", metavar="STACK", help="remove the credentials that a stack was deployed with")
+    owner.add_argument("--service", metavar="SERVICE", help="remove the credentials of a service without a stack")
 
 
-def _registry(arguments: argparse.Namespace, verb: str, *, has_owner: bool = False) -> str:
+def _registry(arguments: argparse.Namespace) -> str:
     """Returns the normalised registry name.
 
     Raises:
-        UsageError: the name is invalid, or ``--cluster`` is missing.
+        UsageError: the name is invalid.
     """
     name = str(arguments.registry).removeprefix("https://").removeprefix("http://").rstrip("/")
     is_host = bool(name) and "/" not in name and not any(character.isspace() for character in name)
     if not is_host:
         raise UsageError(
             f"{arguments.registry!r} is not a valid registry", "expected a host name", "use HOST or HOST:PORT"
-        )
-    if not arguments.cluster and not has_owner:
-        raise UsageError(
-            f"cannot log {verb.removeprefix('log')} without --cluster",
-            "for a single node, orch uses the credentials of Docker or Podman",
-            f"run orch {verb} --cluster {name}, or docker {verb} {name} on the node",
         )
     return DEFAULT_REGISTRY if name in ("index.docker.io", "registry-1.docker.io") else name
 
@@ -89,7 +81,7 @@ def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
 
 def _run_login(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
     # Ctrl-C cannot interrupt a prompt once the event loop runs.
-    return _login(arguments, _registry(arguments, "login"), *_read_credentials(arguments))
+    return _login(arguments, _registry(arguments), *_read_credentials(arguments))
 
 
 async def _login(arguments: argparse.Namespace, registry: str, username: str, password: str) -> int:
@@ -101,7 +93,7 @@ async def _login(arguments: argparse.Namespace, registry: str, username: str, pa
 
 async def _run_logout(arguments: argparse.Namespace) -> int:
     owner = arguments.stack or arguments.service
-    registry = _registry(arguments, "logout", has_owner=bool(owner))
+    registry = _registry(arguments)
     async with connect(arguments) as cluster:
         await cluster.registries.logout(registry, stack=arguments.stack, service=arguments.service)
     print(f"Removed {owner or 'the cluster'}'s credentials for {registry}")

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 import orch
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
+from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.filters import read_filters, take_for_manager
 from orch_cli.output.listing import add_list_options, print_listing
@@ -21,12 +20,10 @@ from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_docker.filters import filter_keys
 from orch_docker.list_filters import SERVICE_FILTERS, service_matches
 from orch_model.job_runs import active_run
-from orch_model.services.canary import awaits_promotion, has_canary, promotion_refusal
+from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_scheduled, is_stopped, start_command
-from orch_model.services.revisions import is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
 from orch_support.text import is_decimal
 
 
@@ -139,7 +136,7 @@ def _restart_text(service: Service) -> str:
     return f"has started run {run.number}: `orch job history {service.spec.annotations.name}` shows how it ends"
 
 
-async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
+async def change_services(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
     waiter = Waiter(arguments)
     services: list[Service] = []
@@ -161,93 +158,6 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
         if has_rolled_back:
             status = await waiter.wait_for_routes(cluster, services)
         return failed or status
-
-
-# ---- pause, resume -----------------------------------------------------------------------------------
-
-
-async def _run_pause(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-
-        async def pause(reference: str) -> None:
-            service = (await cluster.services.pause(reference)).value
-            name = service.spec.annotations.name
-            print(f"{name}: {service.update_status.message}; continue with `orch service resume {name}`", flush=True)
-
-        return await for_each(arguments.references, pause)
-
-
-async def _run_resume(arguments: argparse.Namespace) -> int:
-    waiter = Waiter(arguments)
-    services: list[Service] = []
-    async with connect(arguments, waiter.on_notice) as cluster:
-
-        async def resume(reference: str) -> None:
-            services.append((await cluster.services.resume(reference)).value)
-            print(f"{services[-1].spec.annotations.name}: {services[-1].update_status.message}", flush=True)
-
-        failed = await for_each(arguments.references, resume)
-        rolling_back = all(each.update_status.state == UPDATE_STATE_ROLLBACK_STARTED for each in services)
-        status = await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
-        return failed or status
-
-
-# ---- promote -----------------------------------------------------------------------------------------
-
-
-def _configure_promote(parser: argparse.ArgumentParser) -> None:
-    _configure_references(parser)
-    _add_promote_options(parser)
-
-
-def _configure_promote_stack(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
-    _add_promote_options(parser)
-
-
-def _add_promote_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--force", action="store_true", help="also promote a canary that is failing")
-    add_wait_options(parser)
-
-
-async def _promote(
-    cluster: orch.Client, waiter: Waiter, references: Sequence[str], dependants: Sequence[Service] = (), *, force: bool
-) -> int:
-    services: list[Service] = []
-
-    async def promote(reference: str) -> None:
-        services.append((await cluster.services.promote(reference, force=force)).value)
-        print(f"{services[-1].spec.annotations.name}: canary promoted", flush=True)
-
-    failed = await for_each(references, promote)
-    status = await waiter.wait_for_services(cluster, [*services, *dependants] if services else [])
-    return failed or status
-
-
-async def _run_promote(arguments: argparse.Namespace) -> int:
-    waiter = Waiter(arguments)
-    async with connect(arguments, waiter.on_notice) as cluster:
-        return await _promote(cluster, waiter, arguments.references, force=arguments.force)
-
-
-async def _run_promote_stack(arguments: argparse.Namespace) -> int:
-    waiter = Waiter(arguments)
-    name = arguments.stack
-    async with connect(arguments, waiter.on_notice) as cluster:
-        stack = await cluster.stacks.get(name)
-        services = await cluster.services.list(stack=stack.annotations.name)
-        failing = next(filter(promotion_refusal, services), None)
-        if failing and not arguments.force:  # before any other canary is promoted
-            why = f"{failing.spec.annotations.name}: {promotion_refusal(failing)}"
-            advice = f"return with `orch stack rollback {name}`, or continue with `orch stack promote --force {name}`"
-            raise CliError(f"cannot promote stack {name}", why, advice)
-        main_services = (service for service in services if not service.rolls_with_pod)
-        canaries = [service.id for service in main_services if awaits_promotion(service) or promotion_refusal(service)]
-        if not canaries:
-            why = "none of its services has a canary that awaits promotion"
-            raise CliError(f"cannot promote stack {name}", why, f"`orch stack services {name}` shows their state")
-        dependants = [service for service in services if is_waiting(service)]
-        return await _promote(cluster, waiter, canaries, dependants, force=arguments.force)
 
 
 # ---- rm ----------------------------------------------------------------------------------------------
@@ -278,10 +188,6 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 LS: Final = CommandHandler(partial(add_list_options, filters=SERVICE_FILTERS | filter_keys("stack")), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
-ROLLBACK: Final = CommandHandler(_configure_rollback, partial(_change, rollback=True))
-RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
-PAUSE: Final = CommandHandler(_configure_references, _run_pause)
-RESUME: Final = CommandHandler(_configure_change, _run_resume)
-PROMOTE: Final = CommandHandler(_configure_promote, _run_promote)
-PROMOTE_STACK: Final = CommandHandler(_configure_promote_stack, _run_promote_stack)
+ROLLBACK: Final = CommandHandler(_configure_rollback, partial(change_services, rollback=True))
+RESTART: Final = CommandHandler(_configure_change, partial(change_services, rollback=False))
 RM: Final = CommandHandler(_configure_rm, _run_rm)

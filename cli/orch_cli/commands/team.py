@@ -44,13 +44,15 @@ _LISTS: Final = (
 )
 
 
-def _configure_set(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "Settings that you leave out stay as they are."
+def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
+    if not is_new:
+        parser.epilog = "Settings that you leave out stay as they are."
     parser.add_argument("name", metavar="TEAM", help="its stacks are named TEAM, TEAM-* and TEAM_*")
     for option in _LISTS:
         repeatable = partial(parser.add_argument, action="append", default=[], metavar=option.metavar)
         repeatable(f"--{option.name}", help=f"{option.help}; repeatable")
-        repeatable(f"--{option.name}-rm", help=f"undo --{option.name}")
+        if not is_new:
+            repeatable(f"--{option.name}-rm", help=f"undo --{option.name}")
     parser.add_argument("--ports", metavar="LIST", help=f"all ports that it may publish (443,8000-8099), or {_DEFAULT}")
     parser.add_argument("--tasks", metavar="COUNT", help=f"total number of tasks, or {UNLIMITED}")
     parser.add_argument("--memory", metavar="SIZE", help=f"total of their memory limits (8G), or {UNLIMITED}")
@@ -63,11 +65,12 @@ def _configure_set(parser: argparse.ArgumentParser) -> None:
         metavar="STACK",
         help="with --adopt, leave this stack to the administrators; repeatable",
     )
-    parser.add_argument("--force", action="store_true", help="allow what makes its members administrators")
+    parser.add_argument("-f", "--force", action="store_true", help="allow what makes its members administrators")
 
 
-async def _run_set(arguments: argparse.Namespace) -> int:
-    what = f"cannot set team {arguments.name}"
+async def _run_save(arguments: argparse.Namespace, *, is_new: bool) -> int:
+    verb = "create" if is_new else "update"
+    what = f"cannot {verb} team {arguments.name}"
     if arguments.kept and not arguments.adopt:
         raise UsageError(what, "--except needs --adopt", "add it, or leave out --except")
 
@@ -76,12 +79,11 @@ async def _run_set(arguments: argparse.Namespace) -> int:
             _edit_lists(team, arguments)
             _edit_limits(team, arguments)
         except ValueError as error:
-            raise UsageError(what, str(error), "see orch team set --help") from error
+            raise UsageError(what, str(error), f"see orch team {verb} --help") from error
 
     async with connect(arguments) as cluster:
-        change = await cluster.teams.set(
-            arguments.name, edit, adopt=arguments.adopt, kept=arguments.kept, force=arguments.force
-        )
+        save = cluster.teams.create if is_new else cluster.teams.update
+        change = await save(arguments.name, edit, adopt=arguments.adopt, kept=arguments.kept, force=arguments.force)
     _print_change(arguments.name, change, f"Team {arguments.name} now owns")
     return EXIT_OK
 
@@ -89,7 +91,7 @@ async def _run_set(arguments: argparse.Namespace) -> int:
 def _edit_lists(team: Team, arguments: argparse.Namespace) -> None:
     for option in _LISTS:
         values = getattr(team, option.field)
-        for value in map(option.normalize, getattr(arguments, f"{option.name}_rm")):
+        for value in map(option.normalize, getattr(arguments, f"{option.name}_rm", ())):
             if value not in values:
                 raise ValueError(f"{value} is not among its {option.field} ({', '.join(values) or 'none'})")
             values.remove(value)
@@ -163,7 +165,8 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     return status
 
 
-SET: Final = CommandHandler(_configure_set, _run_set)
+CREATE: Final = CommandHandler(partial(_configure_settings, is_new=True), partial(_run_save, is_new=True))
+UPDATE: Final = CommandHandler(partial(_configure_settings, is_new=False), partial(_run_save, is_new=False))
 LS: Final = CommandHandler(add_list_options, _run_ls)
 INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -6,13 +6,14 @@ import argparse
 from typing import Final
 
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error, note, warn
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.filters import add_prune_filter_option, read_filters, read_prune_filter
 from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, labels_text, print_listing
 from orch_cli.output.units import format_ago, format_size, format_time
+from orch_cli.questions import add_yes_option, ask
 from orch_docker.list_filters import VOLUME_FILTERS, VOLUME_PRUNE_FILTERS, select_volumes
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume
@@ -110,15 +111,18 @@ async def _run_create(arguments: argparse.Namespace) -> int:
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-a", "--all", action="store_true", help="also remove named volumes that no service mounts")
     add_prune_filter_option(parser, VOLUME_PRUNE_FILTERS)
-    parser.add_argument("-f", "--force", action="store_true", help="confirm that --all may delete data")
+    add_yes_option(parser, "--all deletes named volumes")
+    # Accepted for the habit of `docker volume prune -f`. It does not answer the question of --all.
+    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
     add_node_filter(parser)
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
     only = read_prune_filter(arguments)
-    if arguments.all and not arguments.force:
-        why = f"--all deletes the data of all unused volumes on {arguments.node or 'every node'}"
-        raise UsageError("nothing was removed", why, "add --force to confirm")
+    if arguments.all and not arguments.yes:
+        data = f"the data of all unused volumes on {arguments.node or 'every node'}"
+        if not ask(f"Delete {data}?", "nothing was removed", f"--all deletes {data}"):
+            raise CliError("nothing was removed")
     async with connect(arguments) as cluster:
         nodes = await cluster.volumes.prune(named=arguments.all, only=only, node=arguments.node)
     for node in nodes:

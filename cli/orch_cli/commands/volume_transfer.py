@@ -14,7 +14,7 @@ from orch_cli.errors import EXIT_OK, CliError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.transfers import print_failed_over, print_restored, print_volumes, transfer_display
-from orch_cli.output.waiting import ask, can_ask
+from orch_cli.questions import add_yes_option, ask
 
 
 def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
@@ -114,7 +114,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
 
 def _configure_failover(parser: argparse.ArgumentParser) -> None:
     _add_common(parser, source=False)
-    parser.add_argument("-f", "--force", action="store_true", help="do not ask before writes are given up")
+    add_yes_option(parser, "a failover that may lose writes")
 
 
 async def _run_failover(arguments: argparse.Namespace) -> int:
@@ -123,10 +123,9 @@ async def _run_failover(arguments: argparse.Namespace) -> int:
         print(plan.summary, flush=True)
         for warning in plan.warnings:
             warn(warning)
-        if plan.snapshot_id and not arguments.force:
-            if not can_ask():
-                raise CliError("nothing was changed", "a failover asks first, and there is no terminal", "add --force")
-            if not ask(f"Fail over to {plan.volumes[0].target}?"):
+        if plan.snapshot_id and not arguments.yes:
+            question = f"Fail over to {plan.volumes[0].target}?"
+            if not ask(question, "nothing was changed", "the failover may lose writes"):
                 raise CliError("nothing was changed")
         with transfer_display(quiet=arguments.quiet) as show:
             switched = await cluster.volumes.fail_over(arguments.name, snapshot_id=plan.snapshot_id, on_progress=show)

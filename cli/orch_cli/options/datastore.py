@@ -9,7 +9,7 @@ import orch
 from orch_cli.errors import UsageError
 
 EMBEDDED: Final = "embedded"
-_ETCD_OPTIONS: Final = ("cafile", "certfile", "keyfile", "prefix", "compaction", "overwrite")
+_ETCD_OPTIONS: Final = ("ca-file", "cert-file", "key-file", "prefix", "compaction", "overwrite")
 
 
 def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
@@ -22,7 +22,7 @@ def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) ->
         help=f"etcd endpoints that keep the state, or {EMBEDDED} for the managers' own disks"
         + ("" if required else " (default)"),
     )
-    parser.add_argument("--datastore-cafile", default="", metavar="FILE", help="CA of etcd's server certificates")
+    parser.add_argument("--datastore-ca-file", default="", metavar="FILE", help="CA of etcd's server certificates")
     add_client_certificate(parser)
     parser.add_argument("--datastore-prefix", default="", metavar="PREFIX", help="prefix of the keys (default: /orch/)")
     parser.add_argument(
@@ -35,8 +35,8 @@ def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) ->
 
 def add_client_certificate(parser: argparse.ArgumentParser) -> None:
     """Adds the options for this node's own client certificate."""
-    parser.add_argument("--datastore-certfile", default="", metavar="FILE", help="client certificate for etcd")
-    parser.add_argument("--datastore-keyfile", default="", metavar="FILE", help="key of the client certificate")
+    parser.add_argument("--datastore-cert-file", default="", metavar="FILE", help="client certificate for etcd")
+    parser.add_argument("--datastore-key-file", default="", metavar="FILE", help="key of the client certificate")
 
 
 def datastore(arguments: argparse.Namespace) -> orch.ExternalDatastore | None:
@@ -48,15 +48,15 @@ def datastore(arguments: argparse.Namespace) -> orch.ExternalDatastore | None:
     if arguments.datastore != EMBEDDED:
         return orch.ExternalDatastore(
             arguments.datastore,
-            ca_file=arguments.datastore_cafile,
-            cert_file=arguments.datastore_certfile,
-            key_file=arguments.datastore_keyfile,
+            ca_file=arguments.datastore_ca_file,
+            cert_file=arguments.datastore_cert_file,
+            key_file=arguments.datastore_key_file,
             prefix=arguments.datastore_prefix,
             compaction={"on": True, "off": False}.get(arguments.datastore_compaction),
             overwrite=arguments.datastore_overwrite,
         )
     for option in _ETCD_OPTIONS:
-        if getattr(arguments, f"datastore_{option}"):
+        if getattr(arguments, f"datastore-{option}".replace("-", "_")):
             raise UsageError(
                 f"cannot use --datastore-{option}", "it applies only to etcd", "name etcd's endpoints with --datastore"
             )

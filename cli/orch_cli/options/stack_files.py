@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import BinaryIO, TypeVar
 
 import orch
@@ -53,8 +54,12 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
+def read_files(
+    arguments: argparse.Namespace, load: Callable[..., T], advice: str = "for example: `orch deploy FILE`"
+) -> T:
     """Passes the files of the command line to `orch.load_stack` or `orch.check_stack`.
+
+    `advice` says what to do if there is no file.
 
     Raises:
         UsageError: no file was found, or the stack name is ambiguous.
@@ -76,11 +81,42 @@ def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
             env_files=[*map(_source, arguments.env_file)],
         )
     except orch.NotFound as error:
-        raise UsageError(error.what, error.why, "for example: `orch deploy FILE`") from error
+        raise UsageError(error.what, error.why, advice) from error
     except orch.StackFileError as error:
         for problem in error.problems:
             note(str(problem))
         raise CliError(error.what, "see above", error.advice) from error
+
+
+def add_lookup_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `stack_name` reads."""
+    repeatable = partial(parser.add_argument, action="append", default=[], metavar="FILE")
+    repeatable("-c", "--compose-file", help="without a name: the stack file to take the name from")
+    repeatable("--env-file", help="without a name: variables for that file (default: .env next to the file)")
+
+
+def stack_name(arguments: argparse.Namespace, word: str = "") -> str:
+    """Returns the name of the stack that ``orch up`` would deploy, and says where the name comes from.
+
+    Args:
+        arguments: has the options of `add_lookup_options`.
+        word: a stack file, a name, which is returned as it is, or "" for the default file.
+
+    Raises:
+        UsageError: there is no default file, or a name is given together with a file.
+        CliError: the file is not valid.
+    """
+    if word and not word.endswith((".yml", ".yaml")):
+        if arguments.compose_file:
+            raise UsageError("more than one stack was given", f"{word} and --compose-file", "give a name or a file")
+        return word
+    files = argparse.Namespace(
+        compose_file=[*arguments.compose_file, word], env_file=arguments.env_file, stack="", words=[], profile=[]
+    )
+    advice = "give a name or a stack file; `orch ls` lists the stacks"
+    stack = read_files(files, partial(orch.load_stack, check_only=True), advice)
+    note(f"Using stack {stack.spec.name} (from {stack.name_source})")
+    return stack.spec.name
 
 
 def _source(path: str) -> str | BinaryIO:

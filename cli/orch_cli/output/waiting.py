@@ -27,6 +27,7 @@ from orch_cli.errors import (
 )
 from orch_cli.output.convergence import DeployProgress, make_progress
 from orch_cli.output.routes import explain_routes, url_lines
+from orch_cli.questions import ask
 from orch_cli.terminal import handling_signals
 from orch_model.services.canary import next_steps
 from orch_proto import defaults
@@ -56,22 +57,6 @@ def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services 
     minutes = defaults.DEPLOY_TIMEOUT_MS // 60_000
     parser.add_argument("--timeout", default="", metavar="DURATION", help=f"how long to wait (default: {minutes}m)")
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
-
-
-def can_ask() -> bool:
-    """Returns whether there is a terminal for `ask`."""
-    return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
-
-
-def ask(question: str) -> bool:
-    """Asks a question on the terminal, and returns whether the answer is yes."""
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    # The event loop's handler would act on Ctrl-C only after the answer.
-    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        return sys.stdin.readline().strip().lower() in ("y", "yes")
-    finally:
-        signal.signal(signal.SIGINT, handler)
 
 
 class Waiter:
@@ -109,10 +94,10 @@ class Waiter:
         """Lets ``--timeout`` count from now, after work that may take any time, such as a build."""
         self._uncounted_s = self.elapsed_s
 
-    def confirm(self, question: str) -> bool:
-        """Asks a question on the terminal. The time until the answer does not count."""
+    def ask(self, question: str, what: str, why: str, flags: str = "--yes") -> bool:
+        """Asks a question like `orch_cli.questions.ask`. The time until the answer does not count."""
         asked_s = time.monotonic()
-        is_agreed = ask(question)
+        is_agreed = ask(question, what, why, flags)
         self._started_s += time.monotonic() - asked_s
         return is_agreed
 

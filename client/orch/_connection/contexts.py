@@ -74,7 +74,7 @@ class Context:
         if 0 < self.expires_at_unix_ms <= now_unix_ms():
             day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_at_unix_ms / 1000))
             what, why = f"cannot connect with the context {self.name}", f"the certificate expired on {day}"
-            raise Unauthenticated(what, why, "ask an admin for a new one: orch cluster user add")
+            raise Unauthenticated(what, why, "ask an admin for a new one: orch user create")
 
     def to_json(self) -> str:
         """Serialises the context, including its private key."""
@@ -92,7 +92,7 @@ class Context:
 
     @classmethod
     def from_json(cls, text: str, source: str, name: str = "") -> Self:
-        """Parses what `to_json` wrote, such as the file from ``orch cluster user add``.
+        """Parses what `to_json` wrote, such as the file from ``orch user create``.
 
         Args:
             text: the contents of the file.

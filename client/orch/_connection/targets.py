@@ -98,7 +98,7 @@ def _context_for(address: str, contexts: ContextStore) -> Context:
         raise NotFound(
             f"cannot use the host tcp://{address}",
             "a certificate is needed, and no context has one for it",
-            "ask an admin to run orch cluster user add, then run: orch context import NAME FILE; "
+            "ask an admin to run orch user create, then run: orch context import NAME FILE; "
             "`orch context ls` shows damaged contexts",
         )
     return replace(found[0], endpoints=(endpoint,))

@@ -19,7 +19,7 @@ from orch_model.x_orch_settings import SETTINGS, OwnParser, Setting
 from orch_model.x_orch_syntax import Group
 
 ROUTE: Final[Table] = {
-    "host": supported(note="a DNS name; `*.example.com` needs a DNS zone (`orch domain dns`) or `certificate`"),
+    "host": supported(note="a DNS name; `*.example.com` needs a DNS zone (`orch dns-zone create`) or `certificate`"),
     **{
         name: supported(STRING_OR_LIST if isinstance(option.syntax, ListOf) else SCALAR, option.help)
         for name, option in ROUTE_OPTIONS.items()

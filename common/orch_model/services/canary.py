@@ -75,4 +75,4 @@ def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
 
 def next_steps(name: str) -> str:
     """Returns what a user can do about the canaries of a service."""
-    return f"continue with `orch service promote {name}`, or return with `orch service rollback {name}`"
+    return f"continue with `orch rollout promote {name}`, or return with `orch service rollback {name}`"

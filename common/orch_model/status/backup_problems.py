@@ -71,7 +71,7 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
     latest = max(records, key=lambda record: record.meta.updated_at_unix_ms).failure
     advice = sentence(latest.advice)
     if latest.code == Cause.DENIED:
-        advice += " To do that, repeat `orch backup target URL` with all its options."
+        advice += " To do that, repeat `orch backup target set URL` with all its options."
     return ClusterProblem(
         BROKEN_TARGET,
         Severity.WARNING,

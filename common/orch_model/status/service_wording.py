@@ -280,7 +280,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     status = service.update_status
     is_update = status.state == types.UPDATE_STATE_PAUSED
     advice = "Continue it when you are ready."
-    command = f"orch service resume {_name(service)}"
+    command = f"orch rollout resume {_name(service)}"
     has_failed = bool(caused_by) or is_paused_by_failure(service)
     should_roll_back = has_failed and is_update and can_roll_back(service)
     # After a failure, resuming would spread it, so that command moves into the advice.

@@ -36,6 +36,7 @@ def user_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         lifetime = format_duration_ms(_lifetime_ms(user))
         expiry_ms = last_certificate(user).not_after_unix_ms
         file = f"{user.name}-{expiry_ms // 1000}.orch-context"  # the command does not overwrite an earlier file
+        verb = "renew" if expiry_ms > snapshot.now_unix_ms else "create"  # a user ends with the last certificate
         yield ClusterProblem(
             f"user/{user.name}",
             Severity.WARNING,
@@ -44,7 +45,7 @@ def user_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             f"has a certificate that {expiry(expiry_ms - snapshot.now_unix_ms)}",
             "users' certificates are not renewed automatically",
             "An admin issues a new one. The user then runs `orch context import --replace NAME FILE`, or replaces the "
-            f"secret in CI. If the user needs no access any more, run `orch cluster user rm {quote(user.name)}`.",
-            join(("orch", "cluster", "user", "add", user.name, *access, "--lifetime", lifetime, "-o", file)),
+            f"secret in CI. If the user needs no access any more, run `orch user rm {quote(user.name)}`.",
+            join(("orch", "user", verb, user.name, *access, "--lifetime", lifetime, "-o", file)),
             since_unix_ms=warning_start_unix_ms(user),
         )

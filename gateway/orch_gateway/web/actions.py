@@ -94,7 +94,7 @@ async def _promote_canary(call: Call, target: Target, *, force: bool) -> Proposa
         if canary is not None and canary.errors:
             share = f"{canary.errors} of {counted(canary.requests, 'request')}"
             plan.warnings.append(f"the canary has failed {share} to {route.host}{route.path}")
-    command = ["service", "promote", *flags(force=force), target.name]
+    command = ["rollout", "promote", *flags(force=force), target.name]
     return Proposal(command, plan, partial(services.promote, service, force=force))
 
 

@@ -47,7 +47,7 @@ class Excess(NamedTuple):
 
     #: Completes "it uses ...".
     what: str
-    #: The option of `orch team set` that would allow it, and its value. Empty if there is none.
+    #: The option of `orch team update` that would allow it, and its value. Empty if there is none.
     option: str = ""
     value: str = ""
     denial: Denial = Denial.SCOPE
@@ -311,7 +311,7 @@ def allowing_command(team: Team, excesses: Sequence[Excess], used_ports: Iterabl
     if ports := values("--ports"):
         ports = sorted({*ports, *(str(port) for port in used_ports if not lists_port(team, port))}, key=int)
         options.append(("--ports", ",".join(filter(None, [format_ports(team), *ports]))))
-    return shlex.join(["orch", "team", "set", team.name, *(word for pair in options for word in pair)])
+    return shlex.join(["orch", "team", "update", team.name, *(word for pair in options for word in pair)])
 
 
 def set_team_constraints(spec: TaskSpec, team: Team) -> None:

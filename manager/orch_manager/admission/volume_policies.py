@@ -72,7 +72,7 @@ def _check_change(reader: StoreReader, record: Volume, volumes: list[str], what:
     old = policies_of(reader, name_of(record))
     if record.spec.HasField("backup") and not old.HasField("backup") and settings_of(reader) is None:
         why = f"volume {name_of(record)} asks for a backup, and the cluster has no backup target"
-        raise FailedPrecondition(what, why, "an administrator sets one with: orch backup target URL")
+        raise FailedPrecondition(what, why, "an administrator sets one with: orch backup target set URL")
     if record.spec.HasField("failover") and not old.HasField("failover"):
         check_new_failover(reader, record, what)
     if is_protected(old) or not is_protected(record.spec):

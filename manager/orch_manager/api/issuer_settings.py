@@ -23,7 +23,7 @@ from orch_proto.control_pb2 import DnsZoneSummary, RemoveDnsZoneRequest, SetDnsZ
 from orch_proto.objects_pb2 import DnsZone, IssuerKeys, Service
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 
-_SEE_HELP: Final = "see orch domain dns --help"
+_SEE_HELP: Final = "see orch dns-zone create --help"
 
 
 async def set_zone(store: Store, orders: DnsOrders, request: SetDnsZoneRequest) -> None:
@@ -60,7 +60,7 @@ async def set_zone(store: Store, orders: DnsOrders, request: SetDnsZoneRequest) 
         size = sum(each.ByteSize() for each in keys.dns_zones.values())
         if len(keys.dns_zones) > defaults.DNS_ZONES or size > defaults.DNS_ZONES_BYTES:
             reason = f"the limit is {defaults.DNS_ZONES} zones, with {defaults.DNS_ZONES_BYTES} bytes of credentials"
-            raise ResourceExhausted(what, reason, "remove one with orch domain rm")
+            raise ResourceExhausted(what, reason, "remove one with orch dns-zone rm")
 
     await _edit_keys(store, what, edit)
 
@@ -76,7 +76,7 @@ async def remove_zone(store: Store, request: RemoveDnsZoneRequest) -> None:
 
     def edit(transaction: Transaction, keys: IssuerKeys) -> None:
         if request.name not in keys.dns_zones:
-            raise NotFound(what, f"none is named {request.name!r}", "list them with orch domain ls")
+            raise NotFound(what, f"none is named {request.name!r}", "list them with orch dns-zone ls")
         hosts = _hosts_by_zone(transaction)[request.name]
         if hosts and not request.force:
             more = f" and {len(hosts) - 1} more" if len(hosts) > 1 else ""

@@ -119,7 +119,7 @@ class DestinationApi:
         what = "cannot send a test message"
         stored = self._notifier.stored()
         if not stored.destinations:
-            raise NotFound(what, "there is no destination", "add one with orch notify add URL")
+            raise NotFound(what, "there is no destination", "add one with orch notify create URL")
         destinations = [_find(stored, name, what)] if name else list(stored.destinations)
         chosen = {each.id: each for each in destinations}
         await asyncio.gather(*(self._notifier.test(each, current_author()) for each in chosen.values()))

@@ -101,7 +101,7 @@ def replace_spec(
             what,
             "only the name, labels, certificate lifetime, heartbeat period, task history, "
             "data-path port and the settings for routes can change this way",
-            "use orch team for quotas and privileges, orch cluster lock for autolock, "
+            "use orch team for quotas and privileges, orch cluster update --autolock for locking, "
             "or orch cluster ca --rotate for the root CA",
         )
     if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:

@@ -45,7 +45,7 @@ def not_shared(team: str, name: str) -> PermissionDenied:
     return PermissionDenied(
         f"cannot access network {name}",
         f"it does not belong to team {team}, and it is not shared with it",
-        f"use one of your own, or ask an admin to run: orch team set {team} --network {name}",
+        f"use one of your own, or ask an admin to run: orch team update {team} --network {name}",
         denial=Denial.SCOPE,
     )
 

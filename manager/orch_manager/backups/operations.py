@@ -47,7 +47,7 @@ class BackupOperations:
         steps: reaches the nodes.
         calls: asks the nodes about their images.
         images: brings images to this manager's node.
-        state_parts: returns the parts of the file of `orch cluster backup`.
+        state_parts: returns the parts of the file of `orch backup save`.
         clock: gives every backup its time.
     """
 
@@ -175,7 +175,7 @@ class BackupOperations:
                 saved = await self._save(what, node_id, call, report, state)
             except StepFailed as error:
                 if error.cause in (Cause.MISSING, Cause.DAMAGED):  # only that command creates this repository
-                    advice = f"{error.advice}; if `state` is gone from the target, repeat orch backup target URL"
+                    advice = f"{error.advice}; if `state` is gone from the target, repeat orch backup target set URL"
                     cause = Cause.UNREACHABLE if error.cause is Cause.MISSING else error.cause
                     raise StepFailed(what, error.why, advice, cause) from error
                 raise

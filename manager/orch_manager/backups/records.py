@@ -65,7 +65,9 @@ def require_settings(reader: StoreReader, what: str) -> BackupSettings:
     """
     settings = settings_of(reader)
     if settings is None:
-        raise FailedPrecondition(what, "the cluster has no backup target", "an admin sets one: orch backup target URL")
+        raise FailedPrecondition(
+            what, "the cluster has no backup target", "an admin sets one: orch backup target set URL"
+        )
     return settings
 
 

@@ -79,7 +79,7 @@ class TargetChanges:
                         _require_unused(states, since_ms, self._clock.unix_ms())
                     await self._test_writing(_RESUME, settings)
                 except StepFailed as error:
-                    advice = f"{error.advice}; orch backup target URL changes the target or its credentials"
+                    advice = f"{error.advice}; orch backup target set URL changes the target or its credentials"
                     raise FailedPrecondition(_RESUME, error.why, advice) from error
             with translate_errors(_RESUME):
                 await self._store.update(partial(_set_pause, since_ms=0), reason="resume backups")
@@ -87,7 +87,7 @@ class TargetChanges:
 
     async def _set(self, request: SetBackupTargetRequest) -> BackupTargetResponse:
         if problem := target_problem(request.target):
-            raise InvalidArgument(_SET, problem, "see orch backup target --help")
+            raise InvalidArgument(_SET, problem, "see orch backup target set --help")
         url = request.target.url
         known_key = request.recovery_key or (settings_of(self._store) or BackupSettings()).recovery_key
         key = known_key or _new_key(cluster_of(self._store), url)

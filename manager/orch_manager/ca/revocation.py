@@ -64,7 +64,7 @@ class CertificateCheck:
     def check(self, caller: Caller) -> None:
         """Raises `Unauthenticated` if the caller's certificate is not valid."""
         if reason := self.refusal_reason(caller):
-            advice = REJOIN if caller.is_node else "ask an admin for a new one: orch cluster user add"
+            advice = REJOIN if caller.is_node else "ask an admin for a new one: orch user create"
             raise Unauthenticated(f"cannot accept calls from {caller}", reason, advice, denial=Denial.REVOKED)
 
     async def admit(self, caller: Caller) -> None:

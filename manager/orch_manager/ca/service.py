@@ -315,7 +315,7 @@ class CAService(WebUiSessionService, CAServicer):
             if caller.serial and caller.serial not in serials:  # the removal came after this call was authorised
                 raise Unauthenticated(what, f"{caller} has just been removed")
             if request.team and request.team not in cluster.teams:
-                raise NotFound(what, f"there is no team {request.team}", f"create it: orch team set {request.team}")
+                raise NotFound(what, f"there is no team {request.team}", f"create it: orch team create {request.team}")
             issued = roots.signing_authority(cluster.root_ca).issue(
                 request.csr_pem,
                 Subject(request.user, role, cluster.id, request.team),

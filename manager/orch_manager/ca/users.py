@@ -28,12 +28,12 @@ def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str, l
         warnings.append(f"user {name} had another role or team; the earlier certificates are revoked")
         user.ClearField("certificates")
     else:
-        warnings.append(f"user {name} already exists; the earlier certificates stay valid until they expire")
+        warnings.append(f"the earlier certificates of user {name} stay valid until they expire")
     if sum(len(each.certificates) for each in cluster.users) >= defaults.USER_CERTIFICATES:
         raise ResourceExhausted(
             f"cannot issue a certificate for user {name}",
             f"the cluster has {defaults.USER_CERTIFICATES} valid user certificates, which is the limit",
-            "find unused ones with orch cluster user ls, and revoke them with orch cluster user rm",
+            "find unused ones with orch user ls, and revoke them with orch user rm",
         )
     user.role, user.team, user.added_by = role, team, issued_by
     user.certificates.add(
@@ -57,7 +57,7 @@ def remove_user(cluster: Cluster, name: str) -> User:
         for index, user in enumerate(users):
             if user.name == name:
                 return users.pop(index)
-    raise NotFound(f"cannot remove user {name}", "there is no such user", "see orch cluster user ls")
+    raise NotFound(f"cannot remove user {name}", "there is no such user", "see orch user ls")
 
 
 def retain_certificates(cluster: Cluster, is_retained: Callable[[UserCertificate], bool]) -> None:

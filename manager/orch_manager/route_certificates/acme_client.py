@@ -236,7 +236,7 @@ def _reason(error: Exception, order: Order) -> str:
         return f"the CA at {order.directory} answered with HTTP {error.args[0].status_code}"
     if isinstance(error, OSError) and (reason := network_reason(error)):
         is_tls = isinstance(error, requests.exceptions.SSLError)
-        advice = "check --acme-ca" if is_tls else "check the managers' network and --acme-directory"
+        advice = "check --acme-ca-file" if is_tls else "check the managers' network and --acme-directory"
         return f"cannot reach the CA at {order.directory}: {reason}; {advice} of orch cluster update"
     return f"the CA at {order.directory} gave an unusable answer: {_plain(error) or type(error).__name__}"
 

@@ -30,7 +30,7 @@ from orch_proto import defaults
 _QUERY_TIMEOUT_S: Final = 2
 _NAME_SERVERS: Final = 13
 _RESOLVER: Final = "the resolver"
-NOT_IN_DNS: Final = "the leader cannot find {} in DNS; check the name, or give orch domain dns another --resolver"
+NOT_IN_DNS: Final = "the leader cannot find {} in DNS; check the name, or give the zone another --resolver"
 
 
 class StepError(Exception):
@@ -76,7 +76,7 @@ def _check_not_delegated(response: dns.message.Message, name: str, apex: str) ->
         zone = records.name.to_text(omit_final_dot=True).lower()
         is_between = zone.endswith(f".{apex}") and f".{name}".endswith(f".{zone}")
         if records.rdtype in (RdataType.NS, RdataType.SOA) and is_between:
-            raise StepError(f"{zone} is a zone of its own; an admin can add it with orch domain dns")
+            raise StepError(f"{zone} is a zone of its own; an admin can add it with orch dns-zone create")
 
 
 def _look_up(zone: str, name: str, kind: RdataType) -> dict[str, set[str]]:
@@ -114,7 +114,9 @@ def _serve(step: DnsStep) -> DnsResult:
         return DnsResult(alias=_alias(step))
     for server, values in _look_up(step.zone, step.name, RdataType.TXT).items():
         if step.value not in values:
-            advice = "check that it gets the provider's changes; with split-horizon DNS, use orch domain dns --resolver"
+            advice = (
+                "check that it gets the provider's changes; with split-horizon DNS, use orch dns-zone update --resolver"
+            )
             error = f"{server} does not have the TXT record {step.name} yet; if this lasts, {advice}"
             return DnsResult(error, may_be_stale=server == _RESOLVER)
     return DnsResult()

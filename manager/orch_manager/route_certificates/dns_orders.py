@@ -106,7 +106,7 @@ class DnsOrders:
         for _ in range(_CNAMES):
             record = ChallengeRecord(zone=zone_of(name, issuer_keys(self._store).dns_zones), name=name)
             if not record.zone or is_wildcard(name) or not is_valid_host(name.replace("_", "x")):
-                raise _OrderError(f"{first} leads to {name}, which is in no zone; add one with orch domain dns")
+                raise _OrderError(f"{first} leads to {name}, which is in no zone; add one with orch dns-zone create")
             async with self._lock(record):
                 result = await self._step(DnsAction.FOLLOW, record)
             if result.error:
@@ -211,7 +211,7 @@ class DnsOrders:
     async def _step(self, action: DnsAction, record: ChallengeRecord) -> DnsResult:
         zone = self._zone(record)
         if not zone.provider:
-            return DnsResult(error=f"the zone {record.zone} was removed; add it with orch domain dns")
+            return DnsResult(error=f"the zone {record.zone} was removed; add it with orch dns-zone create")
         options = dict(zone.options) if action in (DnsAction.CREATE, DnsAction.DELETE) else {}
         step = DnsStep(action, record.zone, zone.provider, options, record.name, record.value, list(zone.resolvers))
         async with self._processes:

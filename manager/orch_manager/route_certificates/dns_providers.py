@@ -125,7 +125,9 @@ def _reason(error: Exception, step: DnsStep) -> str:
         reason = f"it answered with HTTP {error.response.status_code}"
     else:
         reason = network_reason(error, _REASONS) or f"a variable may be missing or wrong ({type(error).__name__})"
-    advice = "" if step.action == DnsAction.SIGN_IN else "; an admin can replace its credentials with orch domain dns"
+    advice = "; an admin can replace its credentials with orch dns-zone update"
+    if step.action == DnsAction.SIGN_IN:
+        advice = ""
     return f"the DNS provider of {step.zone} failed: {reason}{advice}"
 
 

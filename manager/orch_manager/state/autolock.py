@@ -50,7 +50,7 @@ def parse_key(text: str) -> bytes:
         raise InvalidArgument(
             "cannot unlock",
             "this is not a valid unlock key",
-            f"use the key that `orch cluster lock` printed, which starts with {_PREFIX}",
+            f"use the key that `orch cluster unlock-key` prints, which starts with {_PREFIX}",
         )
     return key
 
@@ -75,7 +75,7 @@ async def change_key(store: Store, action: UnlockKeyAction.ValueType) -> bytes:
     def write(transaction: Transaction) -> bytes:
         cluster = transaction.edit(Cluster, transaction.all(Cluster)[0].id)
         if action == UNLOCK_KEY_ACTION_ROTATE and not cluster.unlock_key:
-            raise FailedPrecondition(what, "the cluster is not locked", "lock it first: orch cluster lock")
+            raise FailedPrecondition(what, "the cluster is not locked", "lock it first: orch cluster update --autolock")
         if action == UNLOCK_KEY_ACTION_DISABLE:
             cluster.unlock_key = b""
         elif action == UNLOCK_KEY_ACTION_ROTATE or not cluster.unlock_key:

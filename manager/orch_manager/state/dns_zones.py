@@ -50,4 +50,6 @@ def lacks_zone(reader: StoreReader, host: str) -> bool:
 
 def zone_advice(name: str) -> str:
     """Says how to add the zone of a name."""
-    return f"an admin can add it with orch domain dns {name.removeprefix('*.')} --provider PROVIDER --env-file FILE"
+    return (
+        f"an admin can add it with orch dns-zone create {name.removeprefix('*.')} --provider PROVIDER --env-file FILE"
+    )

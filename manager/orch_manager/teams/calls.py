@@ -136,7 +136,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     if name not in all_teams(transaction):
         raise NotFound(what, "there is no such team", "see orch team ls")
     if members := _members(transaction, name):
-        raise FailedPrecondition(what, "it has members", f"remove them first: orch cluster user rm {' '.join(members)}")
+        raise FailedPrecondition(what, "it has members", f"remove them first: orch user rm {' '.join(members)}")
     owned = [item for item in top_level_objects(transaction) if item.team == name]
     running = [item for item in owned if isinstance(item, Stack | Service) and not item.pending_delete]
     if running and not request.force:

@@ -28,7 +28,7 @@ def check_schema(version: int) -> None:
         raise StateUnsupported(
             f"the state contains data from orch 0.1.0, which orch {VERSION} cannot read; nothing was changed",
             "install orch 0.2.0 on all managers and start or restore the cluster with it; then take a new backup with "
-            "`orch cluster backup`, and restore that backup with `orch cluster restore` of this version",
+            "its `orch cluster backup`, and restore that backup with `orch cluster restore` of this version",
         )
 
 

@@ -121,7 +121,7 @@ class Takeover:
                 self._leader.postpone(
                     f"the elected manager has failed to convert the state of orch {PREVIOUS_RELEASE}",
                     "report upgrade.conversion_failed in its log as a bug; the state is unchanged, so you can run "
-                    f"`orch cluster backup` and restore that backup with orch {PREVIOUS_RELEASE}",
+                    f"`orch backup save` and restore that backup with orch {PREVIOUS_RELEASE}",
                 )
                 await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             if self._is_leader_in(term) and has_old_form(self._store):

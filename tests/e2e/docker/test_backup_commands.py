@@ -40,10 +40,10 @@ def test_from_the_label_to_the_files(clean: Playground, docker: DockerCli, tmp_p
     """A failure and damage are reported until their advice is followed, and restic alone reads the result."""
     orch = clean.orch
     target = tmp_path / "target"
-    assert "orch backup target" in docker("stack", "deploy", "-c", clean.file(STACK), "shop", ok=False).stderr
-    key = orch("backup", "target", str(target)).stdout
+    assert "orch backup target set" in docker("stack", "deploy", "-c", clean.file(STACK), "shop", ok=False).stderr
+    key = orch("backup", "target", "set", str(target)).stdout
     try:
-        assert orch("backup", "target", "--show-key").stdout == key
+        assert orch("backup", "key").stdout == key
         docker("stack", "deploy", "-c", clean.file(STACK), "shop")
         (task,) = clean.wait_running("shop_db", 1)
         docker("stack", "deploy", "-c", clean.file(STACK.replace("daily", "weekly")), "shop")
@@ -69,4 +69,4 @@ def test_from_the_label_to_the_files(clean: Playground, docker: DockerCli, tmp_p
     finally:
         orch("stack", "rm", "shop")
         orch("volume", "rm", "-f", "shop_data", "shop_logs-1")
-        orch("backup", "target", "--rm")
+        orch("backup", "target", "rm")

@@ -97,7 +97,7 @@ def test_the_guide_works(docker: DockerCli, playground: Playground, tmp_path: Pa
     run("buildx prune --builder buildkit -f", admin)
     run(from_guide("buildx rm"), admin)
     run(from_guide("context rm"), admin)
-    playground.orch("cluster", "user", "rm", "kit")
+    playground.orch("user", "rm", "kit")
 
     run(create.replace("--driver-opt default-load=true", ""))
     assert "only remain in the build cache" in run("buildx build --builder buildkit -t kit:1 .").stderr

@@ -384,7 +384,7 @@ def test_roles_and_teams_apply_over_tls(project: Project, playground: Playground
     reader = user_env(playground, tmp_path, name, "--role=read")
     assert "needs the role deploy" in project.refusal("build .", reader)
     assert wait_for(lambda: records(playground, f"caller={name}"), "the denial in the audit log")
-    playground.orch("cluster", "user", "rm", name)
+    playground.orch("user", "rm", name)
     assert "buildx_buildkit" not in project("ps -a").stdout
 
 

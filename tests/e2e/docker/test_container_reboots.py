@@ -182,7 +182,7 @@ def test_files_survive_leaving_and_restoring(tmp_path: Path, busybox: str) -> No
         assert "logs of services" in notes
         wait_for(lambda: "on-node-2" in playground.orch("node", "rm", "node-2", ok=False).stderr, "the refusal", 60)
         assert "on-node-2 leaves its data behind" in playground.orch("node", "rm", "--force", "node-2").stderr
-        playground.orch("cluster", "backup", str(tmp_path / "backup"))
+        playground.orch("backup", "save", str(tmp_path / "backup"))
         playground.orch("cluster", "leave", "--force")
         playground.orch("cluster", "restore", str(tmp_path / "backup"))
         wait_for(lambda: playground.orch("start", "on-node-1", ok=False).status == 0, "the restored container", 60)
@@ -226,10 +226,10 @@ def test_files_outlive_a_cluster_that_forgets_their_container(tmp_path: Path, bu
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         run("old", "--node=node-2")
-        playground.orch("cluster", "backup", str(tmp_path / "older"))
+        playground.orch("backup", "save", str(tmp_path / "older"))
         for count in (1, 2):
             run("new", "--node=node-2", *(["--rm"] if count == 1 else []))
-            playground.orch("cluster", "backup", str(tmp_path / f"newer-{count}"))
+            playground.orch("backup", "save", str(tmp_path / f"newer-{count}"))
             restore("older")
             volumes = wait_for_orphans(playground, "new", count)
             assert playground.orch("volume", "ls", "-q").stdout.count("anon-") == 1 + count
@@ -277,4 +277,4 @@ def test_files_outlive_a_manager_that_is_reverted(pair: Playground, tmp_path: Pa
     shutil.copytree(tmp_path / "snapshot", state)
     pair.recover()
     assert_has_one_run(pair, *wait_for_orphans(pair, "later", 1))
-    pair.orch("volume", "prune", "--all", "--force")
+    pair.orch("volume", "prune", "--all", "--yes")

@@ -64,7 +64,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
         for node in (1, 2):
             playground.run_on(node, "ip", "route", "flush", "exact", "0.0.0.0/0")
         build_test_image(playground, Path(busybox))
-        playground.orch("team", "set", "shop", "--allow=docker-api:deploy")
+        playground.orch("team", "create", "shop", "--allow=docker-api:deploy")
         playground.orch("secret", "create", "blog_key", "-", stdin=SECRET.decode())
         playground.deploy("shop", SHOP)
         playground.deploy("watch", WATCH)

@@ -137,10 +137,10 @@ def test_a_service_mounts_a_created_volume(clean: Playground, api: ApiClient) ->
     clean.orch("service", "scale", "mounts_a=0")
     wait_for(lambda: api.get("/volumes", filters={"dangling": ["1"], "label": ["made"]})["Volumes"], "the task's end")
     prune = ("volume", "prune", "--all", "--filter", "label=made")
-    assert "Deleted" not in clean.orch(*prune, "-f").stdout
+    assert "Deleted" not in clean.orch(*prune, "-y").stdout
     clean.orch("stack", "rm", "mounts")
-    assert "--force" in clean.orch(*prune, ok=False).stderr
-    assert "Deleted: made" in clean.orch(*prune, "-f").stdout
+    assert "--yes" in clean.orch(*prune, "-f", ok=False).stderr
+    assert "Deleted: made" in clean.orch(*prune, "-y").stdout
 
 
 def test_there_are_no_plugins(docker: DockerCli) -> None:

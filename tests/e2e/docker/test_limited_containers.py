@@ -69,7 +69,7 @@ def test_owners_remove_the_anonymous_volumes_that_rm_leaves(
 def test_no_team_owns_the_files_of_forgotten_containers(playground: Playground) -> None:
     """Their volumes are named ``orphan-*``, and hold the data of any stack."""
     for name in ("orphan", "orphan-bank"):
-        assert "for its own objects" in playground.orch("team", "set", name, "--adopt", ok=False).stderr
+        assert "for its own objects" in playground.orch("team", "create", name, "--adopt", ok=False).stderr
 
 
 def test_patterns_of_a_prune_come_only_from_the_manager(docker: DockerCli, env: dict[str, str]) -> None:

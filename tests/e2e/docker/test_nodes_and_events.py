@@ -89,7 +89,7 @@ def test_docker_keeps_the_settings_for_routes(playground: Playground, docker: Do
     assert before.ingress == IngressConfig(acme_directory="off")
     settings = {
         "--acme-directory": "https://127.0.0.1:1/dir",
-        "--acme-ca": root,
+        "--acme-ca-file": root,
         "--acme-email": "admin@example.com",
         "--trusted-proxies": "10.0.0.0/8, 2001:db8::/32",
         "--ingress-constraint": "node.role==manager",

@@ -147,7 +147,7 @@ def test_service_outside_a_stack(mart: Playground) -> None:
 def test_an_admin_adds_no_privileges(mart: Playground) -> None:
     """A container like a team's service runs the team's code, so it has the team's permissions, whatever its name."""
     refused = mart.orch("run", "--rm", "--like=mart_web", "--name=lent", "--cap-add=SYS_ADMIN", "true", ok=False)
-    assert "orch team set mart --allow cap:SYS_ADMIN" in refused.stderr
+    assert "orch team update mart --allow cap:SYS_ADMIN" in refused.stderr
 
 
 def test_it_stays_out_of_the_stack_s_way(mart: Playground, tmp_path: Path) -> None:

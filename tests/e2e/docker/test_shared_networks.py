@@ -47,12 +47,12 @@ def test_a_guest_is_reachable_and_captures_no_name(playground: Playground, docke
     playground.deploy("edge", PROXY)
     try:
         own = resolve("web")
-        assert "orch team set guest --network public" in docker(*deploy, env=env, ok=False).stderr
+        assert "orch team update guest --network public" in docker(*deploy, env=env, ok=False).stderr
         for name in ("typo", "public"):
             assert "no such object" in docker("inspect", name, env=env, ok=False).stderr.lower()
         docker("inspect", "node-1", env=env)
-        playground.orch("team", "set", "guest", "--network", "public")
-        playground.orch("team", "set", "rival", "--network", "public")
+        playground.orch("team", "update", "guest", "--network", "public")
+        playground.orch("team", "update", "rival", "--network", "public")
         docker(*deploy, env=env)
         playground.wait_running("guest_web", 1)
         assert len(resolve("guest_web")) == len(own) == 1
@@ -63,11 +63,11 @@ def test_a_guest_is_reachable_and_captures_no_name(playground: Playground, docke
         assert "rival" not in seen.stdout
         assert "cannot change network" in docker("network", "rm", "public", env=env, ok=False).stderr
 
-        unshare = ("team", "set", "guest", "--network-rm", "public")
+        unshare = ("team", "update", "guest", "--network-rm", "public")
         assert "guest_web uses network public" in playground.orch(*unshare, ok=False).stderr
         docker("service", "update", "--detach", "--network-rm", "public", "guest_web", env=env)
         wait_for(lambda: playground.orch(*unshare, ok=False).status == 0, "the end of the update", 60)
-        assert "orch team set guest --network public" in docker(*deploy, env=env, ok=False).stderr
+        assert "orch team update guest --network public" in docker(*deploy, env=env, ok=False).stderr
         assert "public" not in docker("network", "ls", env=env).stdout
     finally:
         playground.orch("stack", "rm", "guest", ok=False)

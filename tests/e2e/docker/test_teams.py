@@ -50,7 +50,7 @@ def crew(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     trio.deploy("vault", everywhere(volumes=["state:/state"]))
     with trio.team("crew"):
         allowed = (f"--allow=bind:{directory}", "--allow=docker-api:deploy")
-        trio.orch("team", "set", "crew", *allowed, f"--constraint=node.hostname!={OFF_LIMITS}")
+        trio.orch("team", "update", "crew", *allowed, f"--constraint=node.hostname!={OFF_LIMITS}")
         env = user_env(trio, config, "cleo", "--team=crew") | {"XDG_CONFIG_HOME": str(config), "ORCH_HOST": "cleo"}
         created = Crew(trio, directory, env)
         mounts = [f"{directory}:/data", "/var/run/docker.sock:/var/run/docker.sock"]
@@ -101,7 +101,7 @@ def test_the_permissions_bind_administrators_too(crew: Crew) -> None:
     admin, docker = crew.cluster.orch, DockerCli(crew.cluster)
     deploy = ("deploy", "--grant", "--name=crew", crew.cluster.file(stack(pid="host")))
     for run in (crew.orch, admin):
-        assert "orch team set crew --allow host-pid" in run(*deploy, ok=False).stderr
+        assert "orch team update crew --allow host-pid" in run(*deploy, ok=False).stderr
     for words in (
         ("service", "update", "-d", "--cap-add=SYS_ADMIN", "crew_app"),
         ("service", "update", "-d", "--mount-add=src=vault_state,dst=/x", "crew_app"),
@@ -109,7 +109,7 @@ def test_the_permissions_bind_administrators_too(crew: Crew) -> None:
     ):
         for env in (crew.env, {}):
             assert "exceeds what team crew may use" in docker(*words, env=env, ok=False).stderr, words
-    assert "crew_app uses" in admin("team", "set", "crew", f"--allow-rm=bind:{crew.directory}", ok=False).stderr
+    assert "crew_app uses" in admin("team", "update", "crew", f"--allow-rm=bind:{crew.directory}", ok=False).stderr
 
 
 def test_a_member_stays_out_of_other_stacks(crew: Crew) -> None:

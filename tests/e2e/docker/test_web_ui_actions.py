@@ -111,12 +111,12 @@ def test_a_canary_is_promoted_from_the_web_ui_or_with_its_stack(cluster: Playgro
     cluster.deploy("kiosk", text.replace('"1"', '"2"'))
     assert "The canary of kiosk_web awaits promotion" in cluster.orch("status", "kiosk").stdout
     promotion = preview(cluster, "promote-canary", "kiosk_web", EVE)
-    assert (promotion["command"], promotion["placements"][0]["replaced"]) == ("orch service promote kiosk_web", "2")
-    assert preview(cluster, "force-canary", "kiosk_web", EVE)["command"] == "orch service promote --force kiosk_web"
+    assert (promotion["command"], promotion["placements"][0]["replaced"]) == ("orch rollout promote kiosk_web", "2")
+    assert preview(cluster, "force-canary", "kiosk_web", EVE)["command"] == "orch rollout promote --force kiosk_web"
     promotion["act"]()
     cluster.deploy("kiosk", text.replace('"1"', '"3"'))
     assert cluster.orch("stack", "ps", "kiosk").stdout.count("(canary)") == 1
-    cluster.orch("stack", "promote", "kiosk")
+    cluster.orch("rollout", "promote", "kiosk")
     assert [task.spec.container.env for task in cluster.running("kiosk_web")] == [["V=3"]] * 3
 
 

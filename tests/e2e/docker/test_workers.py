@@ -46,7 +46,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
     playground = Playground(f"pair-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("pair"), workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
-        playground.orch("team", "set", "shop", "--allow=cap:CHOWN", "--force")
+        playground.orch("team", "create", "shop", "--allow=cap:CHOWN", "--force")
         playground.deploy("shop", STACK + ALLOWED)
         playground.deploy("blog", STACK)
         yield playground

@@ -88,7 +88,7 @@ class Year:
     def protect(self) -> None:
         """The database's host has a btrfs file system, and the standby's host makes a loopback image."""
         self._second.run(PREPARE_BTRFS)
-        self._first.run(f"orch backup target {self._target()} >recovery.key")
+        self._first.run(f"orch backup target set {self._target()} >recovery.key")
         self._first.write("shop.yml", STACK + KEYS)
         self._first.run("orch deploy shop.yml")
         wait_for(lambda: "automatic" in self._first.run("orch volume ls"), "the lease", LIMIT_S)

@@ -133,7 +133,7 @@ def refuse_unsafe_upgrades(first: Host, second: Host, third: Host) -> None:
     """It needs a spare manager, all nodes, and the right host for each. The cluster is locked from here on."""
     first.run("orch node promote node2 && orch node update --label-rm orch.ssh node3")
     wait_for(lambda: re.search("Ready +Active +Reachable", first.run("orch node ls")), "a second manager", LIMIT_S)
-    first.run("orch cluster lock")
+    first.run("orch cluster update --autolock")
     first.run(f"sed -i '/^VERSION/s/[0-9][0-9a-z.]*/{NEXT_VERSION}/' orch/proto/orch_proto/version.py")
     assert "orch node upgrade" in first.run("orch/deploy/install.sh --stage /opt/orch-new", timeout_s=LIMIT_S)
     assert NEXT_VERSION not in first.run("/opt/orch/venv/bin/orch --version")

@@ -112,7 +112,7 @@ def check_backups(host: Host) -> None:
     """The installer's restic and rsync save a volume whose task cgroup v2 freezes, and restore it with its owners."""
     assert host.run("systemctl show --value --property OOMPolicy orchd") == "continue\n"
     host.write("books.yml", DATABASE)
-    host.run("orch stack rm shop && orch backup target /srv/backups && orch deploy books.yml")
+    host.run("orch stack rm shop && orch backup target set /srv/backups && orch deploy books.yml")
     host.run("orch exec books_db sh -c 'echo paid >/data/order && chown 70:71 /data/order && chmod 2754 /data/order'")
     assert "tasks frozen" in host.run("orch backup run")
     host.run("orch exec books_db rm /data/order && orch backup check && orch volume restore books_data")

@@ -63,7 +63,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[P
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         for stack, word in (("shop", "harmless"), ("shopping", "classified")):
-            playground.orch("team", "set", stack)
+            playground.orch("team", "create", stack)
             for version in "12":
                 file = playground.file(STACK.replace("WORD", word).replace("VERSION", version))
                 playground.orch("deploy", "--name", stack, "--detach", file, env={"SECRET": SECRET})
@@ -208,7 +208,7 @@ def test_removing_a_user_closes_the_web_ui_and_its_shell(sign_in: SignIn, shared
     tab.role("button", "Open").click()
     expect(tab.role("dialog")).to_contain_text("/ #")
     assert "136," in shared.orch("exec", "shopping_web", "ps", "-o", "tty").stdout, "the major number of terminals"
-    shared.orch("cluster", "user", "rm", "gone")
+    shared.orch("user", "rm", "gone")
     for _ in range(2):
         expect(tab.role("heading", "Sign in to orch")).to_be_visible()
         expect(tab.text("shopping")).to_be_hidden()

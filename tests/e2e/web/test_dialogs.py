@@ -126,7 +126,7 @@ def test_the_terminal_survives_a_flood_and_ends_with_its_user(shop: Playground, 
     check(tab, "ok42")
     keyboard.press("Control+m")
     expect(tab.role("button", "Close")).to_be_focused()
-    shop.orch("cluster", "user", "rm", "sam")
+    shop.orch("user", "rm", "sam")
     tab.expects_network_errors = True
 
     def has_ended() -> bool | None:

@@ -30,7 +30,7 @@ def test_the_web_ui_shows_the_warnings_of_a_failover(tmp_path: Path, busybox: st
     settings.mkdir()
     with standby_playground(tmp_path, busybox, workers=1) as cluster:
         cluster.orch("cluster", "update", "--dispatcher-heartbeat", "2s")
-        cluster.orch("backup", "target", str(tmp_path / "target"))
+        cluster.orch("backup", "target", "set", str(tmp_path / "target"))
         cluster.orch("node", "update", "--label-add", "data=yes", "node-2")
         cluster.orch("deploy", "--grant", "--name", "shop", cluster.file(SHOP % settings))
         cluster.orch("node", "update", "--label-add", "data=yes", "node-1")

@@ -142,7 +142,7 @@ def test_promotions_and_automatic_rollbacks_are_marked(sign_in: SignIn, clean: P
     tab.go("services/cafe_web")
     chart = tab.role("region", "Tasks and their usage").get_by_role("slider")
     clean.deploy("cafe", stack % ("2d", "1ms"))
-    clean.orch("service", "promote", "cafe_web")
+    clean.orch("rollout", "promote", "cafe_web")
     expect(chart).to_contain_text("promotion")
     expect(chart.locator(".release")).to_have_count(3)
     clean.orch("deploy", "--detach", "--name", "cafe", clean.file(stack % ("never", "5m")))

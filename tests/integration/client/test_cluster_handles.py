@@ -66,15 +66,17 @@ def test_removing_self_means_the_manager_that_answers(tmp_path: Path) -> None:
 
 
 def test_a_team_keeps_the_settings_that_are_not_edited(tmp_path: Path) -> None:
-    """Concurrent edits are all kept, even if both create the team."""
+    """Concurrent edits are all kept, and only one of two concurrent calls creates the team."""
 
     async def scenario(client: orch.Client) -> None:
+        results = await asyncio.gather(*(client.teams.create("shop") for _ in range(2)), return_exceptions=True)
+        assert sum(isinstance(result, orch.AlreadyExists) for result in results) == 1
         await asyncio.gather(
-            client.teams.set("shop", lambda team: team.MergeFrom(Team(tasks=3, memory_bytes=2**30))),
-            client.teams.set("shop", lambda team: team.privileges.append("gpus")),
-            client.teams.set("blog", lambda team: team.MergeFrom(Team(tasks=0))),
+            client.teams.update("shop", lambda team: team.MergeFrom(Team(tasks=3, memory_bytes=2**30))),
+            client.teams.update("shop", lambda team: team.privileges.append("gpus")),
+            client.teams.create("blog", lambda team: team.MergeFrom(Team(tasks=0))),
         )
-        await client.teams.set("shop", lambda team: team.ClearField("tasks"))
+        await client.teams.update("shop", lambda team: team.ClearField("tasks"))
         blog, shop = Team(name="blog", tasks=0), Team(name="shop", memory_bytes=2**30, privileges=["gpus"])
         assert [summary.team for summary in await client.teams.list()] == [blog, shop]
         await client.teams.remove("blog")
@@ -143,7 +145,7 @@ def test_a_backup_can_go_into_a_pipe(tmp_path: Path) -> None:
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
 
     async def scenario(manager: RealManager) -> None:
-        assert (await command("--host", f"unix://{manager.socket}", "cluster", "backup", str(pipe))).status == 0
+        assert (await command("--host", f"unix://{manager.socket}", "backup", "save", str(pipe))).status == 0
 
     with os.fdopen(reader, "rb") as stream:
         with_manager(tmp_path, scenario)

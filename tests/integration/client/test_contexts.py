@@ -39,14 +39,14 @@ def context_of(name: str, identity: Identity, *endpoints: str) -> Context:
 
 
 def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -> None:
-    """A context from `cluster user add` can be imported and used remotely, within the limits of its role."""
+    """A context from `user create` can be imported and used remotely, within the limits of its role."""
 
     async def scenario(manager: RealManager) -> None:
         host = f"unix://{manager.socket}"
         file = tmp_path / "rita.orch-context"
-        refused = await orch("--host", host, "cluster", "user", "add", "default", "--role", "read", "-o", str(file))
-        assert (refused.status, (await orch("--host", host, "cluster", "user", "ls", "-q")).out) == (1, "")
-        created = await orch("--host", host, "cluster", "user", "add", "rita", "--role", "read", "-o", str(file))
+        refused = await orch("--host", host, "user", "create", "default", "--role", "read", "-o", str(file))
+        assert (refused.status, (await orch("--host", host, "user", "ls", "-q")).out) == (1, "")
+        created = await orch("--host", host, "user", "create", "rita", "--role", "read", "-o", str(file))
         assert created.status == 0, created.err
         assert file.stat().st_mode & 0o777 == 0o600
         assert "PRIVATE KEY" not in created.out + created.err
@@ -109,7 +109,7 @@ def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
         store.save(context_of("foreign", foreign, str(manager.address)))
         store.save(context_of("gone", manager.cluster.user("anna", CertificateRole.USER_ADMIN), "127.0.0.1:1"))
         for name, why, advice in (
-            ("expired", "the certificate expired on", "ask an admin for a new one: orch cluster user add"),
+            ("expired", "the certificate expired on", "ask an admin for a new one: orch user create"),
             ("foreign", "the manager's certificate belongs to another cluster", "check the address"),
             ("gone", "127.0.0.1:1: Connection refused", "orch context inspect shows the addresses"),
         ):

@@ -22,6 +22,6 @@ def test_the_page_renders_every_command() -> None:
     assert result.stderr == b""
     page = result.stdout.decode()
     commands = {f"{name} {command}" for name, group in GROUPS.items() for command in group.listed}
-    assert set(re.findall(r"(?m)^   orch ([a-z]+(?: user)? [a-z-]+)", page)) - {"cluster user"} == commands
+    assert set(re.findall(r"(?m)^   orch ([a-z-]+(?: target)? [a-z-]+)", page)) - {"backup target"} == commands
     for text in ("--replicas NUMBER", "Short form: orch deploy or orch up.", "'node-1,node-2|node-3' separates groups"):
         assert text in page

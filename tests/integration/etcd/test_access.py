@@ -43,9 +43,9 @@ def use(spec: DatastoreSpec, files: tuple[Path, Path]) -> None:
 # ---- connections ---------------------------------------------------------------------------------
 
 REFUSALS = {
-    "wrong CA": "has a certificate that is not trusted .*; use the CA that signed it .--datastore-cafile",
-    "no CA": "has a certificate that is not trusted .*--datastore-cafile",
-    "no client certificate": "requires a client certificate; set --datastore-certfile and --datastore-keyfile",
+    "wrong CA": "has a certificate that is not trusted .*; use the CA that signed it .--datastore-ca-file",
+    "no CA": "has a certificate that is not trusted .*--datastore-ca-file",
+    "no client certificate": "requires a client certificate; set --datastore-cert-file and --datastore-key-file",
     "foreign client certificate": "rejects the client certificate; use one that etcd's --trusted-ca-file signed",
     "expired client certificate": "rejects the client certificate; .* has not expired",
     "wrong key": "root.crt and .*stranger.key are not a certificate and its key; use a matching pair",
@@ -418,7 +418,7 @@ async def test_clusters_with_other_prefixes_are_left_alone(
             await until(lambda: cluster.recorders[1].snapshots)  # noqa: B023
         await erase_state(erased.access, last_member=1)
         problem = await erased.problem(1, f"etcd holds no cluster under {prefixes[0]}")
-        assert "orch --stale cluster backup" in problem.advice
+        assert "orch --stale backup save" in problem.advice
         await kept.restart()
         assert await kept.agree() == [kept.keys.root] * 20
 

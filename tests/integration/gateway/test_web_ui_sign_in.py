@@ -61,8 +61,8 @@ class Site:
 
     async def user(self, name: str, **fields: Any) -> Context:
         role, team = USERS[name]
-        if team:
-            await self.admin.teams.set(team)
+        if team and not any(summary.team.name == team for summary in await self.admin.teams.list()):
+            await self.admin.teams.create(team)
         user = await self.manager.add_user(name, role, team=team, **fields)
         pems = (each.decode() for each in (user.certificate_pem, user.key_pem, user.roots_pem))
         return Context(name, (str(self.manager.address),), *pems)

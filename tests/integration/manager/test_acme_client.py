@@ -162,7 +162,7 @@ def test_other_failures_cost_no_validation(ca: Authority, monkeypatch: pytest.Mo
     outcomes = {
         "no node answers on port 80": ca.ask(nodes=(closed,), wait_ms=300, needs_node=True),
         "connection refused; check the managers' network": ca.ask(directory=f"https://{closed}/dir"),
-        "is not trusted, has expired or is for another host; check --acme-ca": ca.ask(ca_pem=""),
+        "is not trusted, has expired or is for another host; check --acme-ca-file": ca.ask(ca_pem=""),
         "answered with HTTP 404": ca.ask(directory=f"{ca.order.directory}ectory"),
     }
     for name in ("no_proxy", "NO_PROXY"):

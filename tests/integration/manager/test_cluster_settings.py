@@ -35,7 +35,7 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
                 await node.update_cluster(wrong)
             wrong.CopyFrom(spec)
             wrong.autolock = True
-            with raises_with(InvalidArgument, "can change this way", "orch cluster lock"):
+            with raises_with(InvalidArgument, "can change this way", "orch cluster update --autolock"):
                 await node.update_cluster(wrong)
             assert (await node.info()).cluster.spec == spec
 

@@ -45,7 +45,7 @@ async def read_to_end(stream: Any) -> None:
 
 
 async def user_command(manager: RealManager, *words: str) -> Any:
-    return await orch("--host", f"unix://{manager.socket}", "cluster", "user", *words)
+    return await orch("--host", f"unix://{manager.socket}", "user", *words)
 
 
 @pytest.mark.slow
@@ -70,7 +70,7 @@ def test_removal_ends_all_certificates_of_a_name_for_good(tmp_path: Path) -> Non
             with pytest.raises(Unauthenticated, match="revoked"):
                 await events
             await until(lambda: channel.get_state() is not grpc.ChannelConnectivity.READY)
-        refused = await user_command(manager, "add", "ci", "--role", "admin", "-o", str(manager.log))
+        refused = await user_command(manager, "renew", "ci", "--role", "admin", "-o", str(manager.log))
         assert "already exists" in refused.err
         assert await is_accepted(manager, third), "a failed command revokes nothing"
         proxied = act_as("ci", UserRole.READ, serial=second.facts.serial)
@@ -90,7 +90,7 @@ def test_a_new_role_or_team_revokes_the_earlier_certificates() -> None:
         assert [(each.role, each.team, len(each.certificates)) for each in cluster.users] == [(role, team, count)]
     for _ in range(defaults.USER_CERTIFICATES - 1):
         users.add_certificate(cluster, issued, "anna", 60_000)
-    with pytest.raises(ResourceExhausted, match="orch cluster user rm"):
+    with pytest.raises(ResourceExhausted, match="orch user rm"):
         users.add_certificate(cluster, issued, "anna", 60_000)
 
 

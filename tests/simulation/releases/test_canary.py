@@ -255,7 +255,7 @@ def test_what_users_see(replicas: int) -> None:
             assert [row["DesiredState"] for row in rows].count("Running (canary)") == 1
             status = service_document(cluster.web, {})["UpdateStatus"]
             assert status["State"] == "paused"
-            assert "orch service promote shop_web" in status["Message"]
+            assert "orch rollout promote shop_web" in status["Message"]
             await client(cluster).services.promote("shop_web")
             last = await last_progress(client(cluster).services.wait("shop_web"))
             assert (last.outcome, last.awaiting_promotion) == (orch.Outcome.CONVERGED, [])

@@ -97,7 +97,7 @@ def test_no_deploy_resumes_what_was_paused_manually(change: str) -> None:
             spec = shop(V2 + WATCHFUL + change)
             spec.services.append(service("db", 1))
             loaded = orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE)
-            assert "orch service resume shop_web" in "".join((await client(cluster).stacks.deploy(loaded)).warnings)
+            assert "orch rollout resume shop_web" in "".join((await client(cluster).stacks.deploy(loaded)).warnings)
             await edit(cluster, lambda _: None)
             assert cluster.web.update_status.state == types.UPDATE_STATE_PAUSED
             await request(cluster, resume=True)

@@ -63,7 +63,7 @@ class Provider:
 async def test_a_wildcard_needs_the_local_ca_or_a_zone_and_the_longest_wins(world: World) -> None:
     provider = Provider(world)
     await provider.set("hop.example.com")
-    with pytest.raises(FailedPrecondition, match=r"orch domain dns shop\.example\.com"):
+    with pytest.raises(FailedPrecondition, match=r"orch dns-zone create shop\.example\.com"):
         await world.deploy(routed(WILDCARD))
     await provider.set()
     await provider.set("shop.example.com")
@@ -128,7 +128,7 @@ async def test_a_wildcard_keeps_its_certificate_after_its_zone_is_removed(world:
     await world.deploy(routed(WILDCARD, "shop.test"))
     await world.skip(61 * DAY_S)
     assert world.status(WILDCARD).source == CERTIFICATE_SOURCE_ACME
-    assert "orch domain dns" in world.status(WILDCARD).error
+    assert "orch dns-zone create" in world.status(WILDCARD).error
     await provider.set()
     await asyncio.sleep(20)
     assert (world.status(WILDCARD).error, len(world.orders)) == ("", 2)

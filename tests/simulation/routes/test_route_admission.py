@@ -282,7 +282,7 @@ async def test_nodes_that_cannot_serve_routes_are_named(world: World) -> None:
 async def test_a_team_routes_only_its_domains(world: World) -> None:
     """It keeps a domain while it routes a host there. Two teams never share a domain."""
     await world.allow("shop")
-    with pytest.raises(PermissionDenied, match=r"orch team set shop --domain a.shop.test"):
+    with pytest.raises(PermissionDenied, match=r"orch team update shop --domain a.shop.test"):
         await world.deploy(user=SHOP, web=web("a.shop.test"))
     await world.allow("shop", "*.shop.test")
     await world.deploy(user=SHOP, web=web("a.shop.test, x.y.shop.test"))

@@ -60,7 +60,7 @@ def test_a_share_lets_a_team_attach_and_nothing_else() -> None:
         async with deployed(proxy()) as cluster:
             await cluster.set_team("shopping", networks=[PUBLIC])
             await cluster.set_team()
-            with pytest.raises(PermissionDenied, match=f"orch team set shop --network {PUBLIC}"):
+            with pytest.raises(PermissionDenied, match=f"orch team update shop --network {PUBLIC}"):
                 await deploy(cluster, shop())
             await cluster.set_team(networks=[PUBLIC])
             await cluster.deploy(proxy(label="2"))
@@ -93,7 +93,7 @@ def test_a_share_ends_only_when_the_team_has_left_the_network() -> None:
             with pytest.raises(PermissionDenied, match="not shared"):
                 await deploy(cluster, shop())
             for name in (PUBLIC, "typo"):
-                with pytest.raises(NotFound, match=f"orch team set shop --network {name}") as raised:
+                with pytest.raises(NotFound, match=f"orch team update shop --network {name}") as raised:
                     await look_up(cluster, name)
                 assert bool(raised.value.denial) == (name == PUBLIC)
 

@@ -77,7 +77,7 @@ async def test_a_move_names_the_teams_constraint(cluster: SimulatedCluster) -> N
     node = await start_database(cluster)
     await cluster.set_team(constraints=[f"node.id=={node}"])
     other = "node1" if node == "node0" else "node0"
-    with pytest.raises(FailedPrecondition, match=f"orch team set shop --constraint-rm 'node.id=={node}'"):
+    with pytest.raises(FailedPrecondition, match=f"orch team update shop --constraint-rm 'node.id=={node}'"):
         check_target(cluster.store, Plan("cannot move", ("shop_data",), node, other, force=False))
 
 

@@ -110,7 +110,7 @@ async def test_one_command_allows_a_whole_stack(cluster: TeamCluster) -> None:
     spec.services[1].task.container.namespaces.network = "host"
     del spec.services[1].task.networks[:]
     for caller in (TEAM_MEMBER, LOCAL):
-        with pytest.raises(PermissionDenied, match="orch team set shop --allow bind:/opt/shop --allow host-network"):
+        with pytest.raises(PermissionDenied, match="orch team update shop --allow bind:/opt/shop --allow host-network"):
             await cluster.deploy(caller, spec)
     with pytest.raises(FailedPrecondition, match="host-network: this makes the team's members administrators"):
         await set_team(cluster, privileges=["bind:/opt/shop", "host-network"])
@@ -130,7 +130,7 @@ async def test_the_advice_for_a_port_keeps_the_other_ports(cluster: TeamCluster)
     web.endpoint.ports.add(target_port=80, published_port=8080)
     mail.endpoint.ports.add(target_port=25, published_port=25)
     await cluster.deploy(TEAM_MEMBER, stack(web))
-    with pytest.raises(PermissionDenied, match="orch team set shop --ports 25,8080"):
+    with pytest.raises(PermissionDenied, match="orch team update shop --ports 25,8080"):
         await cluster.deploy(TEAM_MEMBER, stack(mail))
 
 

@@ -331,7 +331,7 @@ async def test_read_only_credentials_are_only_enough_during_a_pause(harness: Har
     assert harness.record().failure.code == "PERMISSION_DENIED"
     await harness.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
     await harness.set_target()
-    with pytest.raises(FailedPrecondition, match="orch backup target"):
+    with pytest.raises(FailedPrecondition, match="orch backup target set"):
         await harness.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
 
 

@@ -161,7 +161,7 @@ def _certificate_expires(shop: Shop) -> Iterator[None]:
 def _backup_target_vanishes(shop: Shop) -> Iterator[None]:
     target = shop.cluster.folder / "target"
     target.mkdir()
-    shop.cluster.orch("backup", "target", str(target), limit_s=200)
+    shop.cluster.orch("backup", "target", "set", str(target), limit_s=200)
     shop.cluster.orch("backup", "run", limit_s=200)
     moved = target.rename(target.with_name("unmounted"))
     shop.cluster.orch("backup", "run", ok=False)

@@ -112,7 +112,9 @@ def running_pebble(
         pebble = Pebble(address, folder, start("pebble", "-config=pebble.json", f"-dnsserver={dns_server}"))
         pebble.root.write_bytes(wait_for(pebble._fetch_root, "pebble to start"))
         directory = f"https://{address}:{port}/dir"
-        playground.orch("cluster", "update", "--acme-directory", directory, "--acme-ca", str(folder / "server.pem"))
+        playground.orch(
+            "cluster", "update", "--acme-directory", directory, "--acme-ca-file", str(folder / "server.pem")
+        )
         yield pebble
         playground.orch("cluster", "update", "--acme-directory", "off", node=playground.leader())
 

@@ -216,14 +216,23 @@ class Playground:
             if summary.stacks:
                 self.orch("stack", "rm", *summary.stacks, ok=False)  # one that is being removed may be gone by now
             if summary.members:
-                self.orch("cluster", "user", "rm", *summary.members)
+                self.orch("user", "rm", *summary.members)
             removal = control_pb2.RemoveTeamRequest(name=name, force=True)
             self._call_any(lambda stub: stub.RemoveTeam(removal, timeout=COMMAND_TIMEOUT_S))
 
+    def user_context(self, name: str, *options: str) -> str:
+        """Creates a user, or renews one that an earlier test has created. Returns the text of the context file."""
+        arguments = (name, *options, "--output", "-")
+        created = self.orch("user", "create", *arguments, ok=False)
+        if "orch user renew" in created.stderr:
+            return self.orch("user", "renew", *arguments).stdout
+        assert created.status == 0, created.stderr
+        return created.stdout
+
     def user(self, name: str, *options: str) -> dict[str, str]:
-        """Creates a user with the options of `orch cluster user add`. Returns the variables to run `orch` as them."""
+        """Creates a user with the options of `orch user create`. Returns the variables to run `orch` as them."""
         env = {"ORCH_CONFIG": tempfile.mkdtemp(prefix=name, dir=self.folder)}
-        context = self.orch("cluster", "user", "add", name, *options, "--output", "-").stdout
+        context = self.user_context(name, *options)
         self.orch("context", "import", name, "-", stdin=context, env=env)
         return env | {"ORCH_HOST": name}
 

@@ -135,7 +135,7 @@ def past(api: ApiClient, since: float, **filters: list[str]) -> list[Any]:
 def user_env(playground: Playground, folder: Path, name: str, *options: str) -> dict[str, str]:
     """Creates a user as the documentation says, and returns the variables for docker."""
     env = {"XDG_CONFIG_HOME": str(folder)}
-    context = playground.orch("cluster", "user", "add", name, *options, "--output", "-").stdout
+    context = playground.user_context(name, *options)
     playground.orch("context", "import", name, "-", stdin=context, env=env)
     lines = playground.orch("context", "docker-env", name, str(folder / name), env=env).stdout.splitlines()
     return dict(line.removeprefix("export ").split("=") for line in lines) | {"NO_PROXY": "*"}

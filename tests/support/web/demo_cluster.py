@@ -41,7 +41,7 @@ def populate(playground: Playground) -> None:
     playground.orch("cluster", "update", "--name", "production")
     add_user(playground, "dave", "--role=admin")
     for team in ("billing", "new"):
-        playground.orch("team", "set", team)
+        playground.orch("team", "create", team)
     add_user(playground, "eve", "--team=billing")
     add_user(playground, "rita", "--role=read")
     add_user(playground, "nina", "--team=new")  # who has no stack yet

@@ -17,8 +17,8 @@ def environment(playground: Playground, user: str) -> dict[str, str]:
 
 
 def add_user(playground: Playground, user: str, *options: str) -> None:
-    """Creates a user with the options of `orch cluster user add`, and imports the context."""
-    context = playground.orch("cluster", "user", "add", user, *options, "--output", "-").stdout
+    """Creates a user with the options of `orch user create`, and imports the context."""
+    context = playground.user_context(user, *options)
     playground.orch("context", "import", user, "-", stdin=context, env={"XDG_CONFIG_HOME": str(playground.folder)})
 
 

@@ -93,8 +93,8 @@ async def _run_join(arguments: argparse.Namespace) -> int:
             arguments.manager,
             token,
             availability=parse_availability(arguments.availability),
-            datastore_cert_file=arguments.datastore_certfile,
-            datastore_key_file=arguments.datastore_keyfile,
+            datastore_cert_file=arguments.datastore_cert_file,
+            datastore_key_file=arguments.datastore_key_file,
             **addresses(arguments),
         )
     role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
@@ -173,7 +173,7 @@ def _ingress_lines(config: IngressConfig, eab_id: str) -> list[tuple[str, str]]:
     """Returns the settings for routes that differ from the defaults."""
     lines = (
         ("ACME server", config.acme_directory),
-        ("ACME CA", "set with --acme-ca" if config.acme_ca_pem else ""),
+        ("ACME CA", "set with --acme-ca-file" if config.acme_ca_pem else ""),
         ("ACME email", config.acme_email),
         ("ACME key ID", eab_id),
         ("Proxies", f"{', '.join(proxy_names(config))} (trusted)" if proxy_names(config) else ""),

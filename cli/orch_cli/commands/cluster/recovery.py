@@ -1,4 +1,4 @@
-"""``orch cluster unlock|recover|backup|restore``."""
+"""``orch cluster unlock|recover|restore`` and ``orch backup save``."""
 
 from __future__ import annotations
 
@@ -22,12 +22,17 @@ from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_time
+from orch_cli.questions import add_yes_option, ask
 from orch_model.services.modes import is_stopped
 from orch_proto import defaults
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
+_RECOVERY_RISK: Final = (
+    "this manager would continue alone; if the others still have a quorum, there would be two clusters, "
+    "and changes that only they have would be lost"
+)
 _FORGOTTEN: Final = (
     "Nodes stop standalone containers that the cluster no longer knows, and keep their files in volumes named "
     "orphan-*: orch volume ls"
@@ -40,18 +45,18 @@ Remove the nodes that are gone, to replace their tasks now and free their names:
 Former managers are workers until promoted. The join tokens are new.
 Nodes that were removed after the backup can connect again. Remove them again: orch node ls, orch node rm --force ID
 {_FORGOTTEN}
-Users who were removed after the backup are valid again. Remove them again: orch cluster user ls, orch cluster user rm
-Certificates that users got after the backup are not valid. Issue new ones: orch cluster user add
+Users who were removed after the backup are valid again. Remove them again: orch user ls, orch user rm
+Certificates that users got after the backup are not valid. Issue new ones: orch user create
 If the root CA was rotated after the backup, rotate it again when all nodes are back: orch cluster ca --rotate"""
 _AFTER_TOTAL_LOSS: Final = """\
 The old nodes are removed. To add hosts: orch node add, or orch cluster token worker
-Users who were removed after the backup are valid again. Check them: orch cluster user ls"""
+Users who were removed after the backup are valid again. Check them: orch user ls"""
 _LOCKED: Final = """\
-After a restart, this manager needs the unlock key from the time of the backup. Save it now: orch cluster lock --show"""
+After a restart, this manager needs the unlock key from the time of the backup. Save it now: orch cluster unlock-key"""
 _PAUSED: Final = "Backups and scheduled jobs are paused. Unless this is a rehearsal, run: orch backup resume"
 
 
-def _ask(prompt: str) -> str:
+def _read_key(prompt: str) -> str:
     return getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline()
 
 
@@ -65,7 +70,7 @@ def _configure_unlock(parser: argparse.ArgumentParser) -> None:
 async def _run_unlock(arguments: argparse.Namespace) -> int:
     key = os.environ.get(_UNLOCK_VARIABLE, "")
     if not key:
-        key = _ask("Unlock key: ")
+        key = _read_key("Unlock key: ")
     if not key.strip():
         raise UsageError("cannot unlock", "no key was given", f"set {_UNLOCK_VARIABLE}, or enter the key at the prompt")
     async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
@@ -75,20 +80,15 @@ async def _run_unlock(arguments: argparse.Namespace) -> int:
 
 
 def _configure_recover(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--force", action="store_true", help="confirm that all other managers will be excluded (required)"
-    )
+    parser.epilog = "Use this only if most managers are permanently lost. A cluster on etcd needs no recovery."
+    add_yes_option(parser, "excluding all other managers")
 
 
 async def _run_recover(arguments: argparse.Namespace) -> int:
-    if not arguments.force:
-        raise UsageError(
-            "cannot recover the cluster without --force",
-            "this manager would continue alone; if the others still have a quorum, there would be two "
-            "clusters, and changes that only they have would be lost",
-            "a cluster on etcd needs no recovery. Otherwise, if most managers are permanently lost, run: "
-            "orch cluster recover --force",
-        )
+    what = "the cluster was not recovered"
+    question = f"If you recover the cluster, {_RECOVERY_RISK}.\nAre most managers permanently lost?"
+    if not arguments.yes and not ask(question, what, _RECOVERY_RISK):
+        raise CliError(what)
     async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         response = await daemon.recover()
     print(f"Cluster {response.cluster_id} recovered with this node ({response.node_id}) as its only manager.")
@@ -101,11 +101,11 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
 # ---- backup and restore ----------------------------------------------------------------------------
 
 
-def _configure_backup(parser: argparse.ArgumentParser) -> None:
+def _configure_save(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="FILE", help="file to write, readable only by its owner, or - for stdout")
 
 
-async def _run_backup(arguments: argparse.Namespace) -> int:
+async def _run_save(arguments: argparse.Namespace) -> int:
     if not arguments.file:
         raise UsageError("cannot create a backup", "the file name is empty", "name a file, or - for standard output")
     with archive_output(arguments.file, durable=True) as stream:
@@ -119,7 +119,7 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
 
 
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch cluster backup")
+    parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch backup save")
     text = "a backup target, which also has images and volumes; asks for the recovery key"
     parser.add_argument("--from", dest="target", metavar="TARGET", help=text)
     text = "with --from: keep the old nodes and their volumes, because only the managers are lost"
@@ -141,7 +141,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
     if has_target_options(arguments):
         raise UsageError("cannot restore", "a file needs no credentials or key", "name a backup target with --from")
     if not os.access(arguments.file, os.R_OK) or arguments.file.is_dir():
-        advice = "specify a file created by orch cluster backup, or a backup target with --from"
+        advice = "specify a file created by orch backup save, or a backup target with --from"
         raise CliError("cannot restore", f"{arguments.file} cannot be read", advice)
     with arguments.file.open("rb") as stream:
         async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
@@ -198,7 +198,7 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
         if node.cluster_id and not is_continued:
             advice = "run this on a new host; to bring back one volume, use orch volume restore"
             raise CliError(what, f"this node is already in cluster {node.cluster_id}", advice)
-        key = read_recovery_key(arguments) or _ask("Recovery key: ").strip()
+        key = read_recovery_key(arguments) or _read_key("Recovery key: ").strip()
         if not key:
             raise UsageError(what, "no recovery key was given", "enter it at the prompt, or use --key-file")
         reports = daemon.restore_from(
@@ -225,5 +225,5 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
 
 UNLOCK: Final = CommandHandler(_configure_unlock, _run_unlock)
 RECOVER: Final = CommandHandler(_configure_recover, _run_recover)
-BACKUP: Final = CommandHandler(_configure_backup, _run_backup)
+SAVE: Final = CommandHandler(_configure_save, _run_save)
 RESTORE: Final = CommandHandler(_configure_restore, _run_restore)

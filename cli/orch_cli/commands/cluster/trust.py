@@ -14,8 +14,8 @@ from orch_proto.ca_pb2 import ROOT_PHASE_DROPPING, ROOT_PHASE_RENEWING, RootStat
 
 _AFTER_ROTATION: Final = """\
 Root CA {state}:
-  - Take a new backup, because nodes do not trust the root CA in older ones: orch cluster backup FILE
-  - All users need new certificates: orch cluster user add
+  - Take a new backup, because nodes do not trust the root CA in older ones: orch backup save FILE
+  - All users need new certificates: orch user create
   - The join tokens are new: orch cluster token worker"""
 
 # ---- token ---------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, Final
 
+from orch_cli.commands.cluster.unlock_key import print_unlock_key
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError, path_errors, warn
 from orch_cli.handler import CommandHandler
@@ -56,6 +57,12 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         metavar="PORT",
         help="UDP port for traffic between tasks (default: 4789)",
     )
+    parser.add_argument(
+        "--autolock",
+        action="store_true",
+        default=None,
+        help="require an unlock key when a manager starts, and print the key; --autolock=false turns that off",
+    )
     routes = parser.add_argument_group("routes", 'An empty value ("") restores the default.')
     routes.add_argument(
         "--acme-directory",
@@ -63,7 +70,7 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         help="ACME server that issues certificates (default: Let's Encrypt); with off, the local CA signs them",
     )
     routes.add_argument(
-        "--acme-ca", metavar="FILE", help="roots that sign the ACME server's own certificate (default: the host's)"
+        "--acme-ca-file", metavar="FILE", help="roots that sign the ACME server's own certificate (default: the host's)"
     )
     routes.add_argument("--acme-email", metavar="ADDRESS", help="contact address for the CA (default: none)")
     routes.add_argument(
@@ -118,10 +125,10 @@ def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     """Returns the fields of `IngressConfig` that the command sets."""
     constraints = arguments.ingress_constraint
     with path_errors("read the ACME server's CA"):
-        ca_pem = Path(arguments.acme_ca).read_bytes() if arguments.acme_ca else b""
+        ca_pem = Path(arguments.acme_ca_file).read_bytes() if arguments.acme_ca_file else b""
     settings = {
         "acme_directory": arguments.acme_directory,
-        "acme_ca_pem": None if arguments.acme_ca is None else ca_pem,
+        "acme_ca_pem": None if arguments.acme_ca_file is None else ca_pem,
         "acme_email": arguments.acme_email,
         **_proxy_settings(arguments),
         "constraints": None if constraints is None else [text for text in constraints if text],
@@ -155,8 +162,8 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
         arguments.acme_eab_id,
     )
     ingress = _ingress_settings(arguments)
-    has_options = any(value is not None for value in settings) or ingress
-    if not has_options:
+    changes_settings = any(value is not None for value in settings) or ingress
+    if not changes_settings and arguments.autolock is None:
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
     before, after = IngressConfig(), IngressConfig()
@@ -179,9 +186,12 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
             spec.network.data_path_port = arguments.data_path_port
 
     async with connect(arguments) as cluster:
-        await cluster.cluster.edit(edit)
+        if changes_settings:
+            await cluster.cluster.edit(edit)
         if arguments.acme_eab_id is not None:
             await cluster.routes.set_external_account(arguments.acme_eab_id, eab_key)
+        if arguments.autolock is not None:
+            print_unlock_key(await cluster.cluster.set_autolock(enabled=arguments.autolock))
         print("Cluster updated.")
         if ranges := ingress.get("trusted_proxies"):
             addresses = [node.status.address for node in await cluster.nodes.list()]

@@ -43,7 +43,7 @@ def _kinds(group: str, command: str, action: argparse.Action) -> str:
         words = [flag.removeprefix("--").removesuffix("-add").removesuffix("-rm")]
     elif words[0] == "name" and command not in ("create", "import"):  # as in secret rm NAME
         words = [group]
-    if group != "cluster user" and "user" in words:  # elsewhere, it is a user of a container or a registry
+    if group != "user" and "user" in words:  # elsewhere, it is a user of a container or a registry
         return ""
     return ",".join(word for word in words if word in (*KINDS, "file", "directory"))
 

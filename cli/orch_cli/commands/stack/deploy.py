@@ -17,7 +17,6 @@ from orch_cli.errors import (
     EXIT_OK,
     EXIT_PLAN_ERROR,
     EXIT_ROLLED_BACK,
-    CliError,
     format_error,
     note,
     warn,
@@ -33,7 +32,8 @@ from orch_cli.output.plan import change_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
 from orch_cli.output.units import format_elapsed
-from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, can_ask, print_details
+from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
+from orch_cli.questions import add_yes_option
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
@@ -57,6 +57,12 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _add_grant_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that let a stack have root-equivalent privileges without a question."""
+    parser.add_argument("--grant", action="store_true", help="grant the stack's root-equivalent privileges")
+    add_yes_option(parser, "granting them")
+
+
 def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
     add_wait_options(parser)
@@ -64,20 +70,25 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
         "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
     )
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
-    parser.add_argument("--grant", action="store_true", help="grant root-equivalent privileges without asking")
+    _add_grant_options(parser)
     parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
 
 def _configure_rollback(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
+    add_rollback_options(parser)
+
+
+def add_rollback_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `run_rollback` reads."""
     parser.add_argument(
         "--to", type=release_number, default=0, metavar="RELEASE", help="default: the last release that ran"
     )
     parser.add_argument("--keep-secrets", action="store_true", help="keep the present content of the secrets")
     parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
-    parser.add_argument("--force", action="store_true", help="also restore a release that never ran")
-    parser.add_argument("--grant", action="store_true", help="restore root-equivalent privileges without asking")
+    parser.add_argument("-f", "--force", action="store_true", help="also restore a release that never ran")
+    _add_grant_options(parser)
     add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
@@ -86,7 +97,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
     parser.add_argument("--build", action="store_true", help="as if deployed with --build")
-    parser.add_argument("--grant", action="store_true", help="has no effect, because a plan never asks")
+    parser.add_argument("-y", "--yes", "--grant", action="store_true", help="has no effect, because a plan never asks")
     add_json_option(parser)
 
 
@@ -120,7 +131,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             print(f"Deploying stack {name} (from {stack.name_source})", flush=True)
         is_brief = arguments.progress != "plain" and not sys.stderr.isatty()
         on_build = None if arguments.quiet else StackBuildDisplay(is_brief=is_brief).show
-        confirm = None if arguments.grant else partial(_confirm, name, waiter)
+        confirm = None if arguments.grant or arguments.yes else partial(_confirm, name, waiter)
         deployment = await cluster.stacks.deploy(
             stack,
             timeout_s=waiter.left_s,
@@ -162,7 +173,7 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
     """Deploys a release from the stack's history and waits for it to converge."""
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        confirm = None if arguments.grant else partial(_confirm, arguments.stack, waiter)
+        confirm = None if arguments.grant or arguments.yes else partial(_confirm, arguments.stack, waiter)
         deployment = await cluster.stacks.rollback(
             arguments.stack,
             to=arguments.to,
@@ -215,12 +226,10 @@ async def _follow(
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
     """Asks whether to grant root-equivalent privileges on a node."""
-    if not can_ask():
-        listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
-        why = f"it asks for root-equivalent privileges on a node: {listed}"
-        raise CliError(f"cannot deploy stack {stack}", why, "if you trust the file and its images, add --grant")
-    note("\n".join([f"Stack {stack} asks for privileges with which it can take over a node:", *grant_lines(grants)]))
-    return waiter.confirm("Grant them?")
+    listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
+    lines = [f"Stack {stack} asks for privileges with which it can take over a node:", *grant_lines(grants)]
+    why = f"it asks for root-equivalent privileges: {listed}"
+    return waiter.ask("\n".join([*lines, "Grant them?"]), f"cannot deploy stack {stack}", why, "--grant or --yes")
 
 
 def _summarised(

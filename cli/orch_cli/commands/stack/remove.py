@@ -1,4 +1,4 @@
-"""``orch stack rm``: removes stacks, and on request their volumes."""
+"""``orch stack rm`` and ``orch down``: remove stacks, and on request their volumes."""
 
 from __future__ import annotations
 
@@ -10,29 +10,51 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error, note, print_error
 from orch_cli.handler import CommandHandler
+from orch_cli.options.stack_files import add_lookup_options, stack_name
 from orch_cli.output.listing import table_lines
 from orch_cli.output.plan import change_lines
-from orch_cli.output.waiting import Waiter, add_wait_options, can_ask
+from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_cli.questions import add_yes_option
 from orch_model.volumes.policies import SLOT
 from orch_proto.control_pb2 import StackVolume
 from orch_support.text import counted
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
+def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stacks", metavar="STACK", nargs="+")
-    parser.add_argument("--volumes", action="store_true", help="also delete its own volumes; lists them and asks first")
-    parser.add_argument("-f", "--force", action="store_true", help="with --volumes: do not ask")
+    _add_options(parser)
+
+
+def _configure_down(parser: argparse.ArgumentParser) -> None:
+    text = "a name or a stack file (default: the stack file that orch up finds)"
+    parser.add_argument("stacks", metavar="STACK|FILE", nargs="*", help=text)
+    add_lookup_options(parser)
+    _add_options(parser)
+
+
+def _add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "-v", "--volumes", action="store_true", help="also delete its own volumes; lists them and asks first"
+    )
+    add_yes_option(parser, "deleting volumes")
     add_wait_options(parser, "the removal to finish")
 
 
-async def _run(arguments: argparse.Namespace) -> int:
+async def _run_down(arguments: argparse.Namespace) -> int:
+    if "" in arguments.stacks:  # an unset variable in a script must not select the stack of the current directory
+        raise UsageError("nothing was removed", "the name of the stack is empty", "`orch ls` lists the stacks")
+    arguments.stacks = [stack_name(arguments, word) for word in arguments.stacks or [""]]
+    return await _run_rm(arguments)
+
+
+async def _run_rm(arguments: argparse.Namespace) -> int:
     if arguments.volumes and arguments.detach:
         raise UsageError("nothing was removed", "--volumes has to wait until the tasks have exited", "omit --detach")
     waiter = Waiter(arguments)
     status = EXIT_OK
     names = list(dict.fromkeys(arguments.stacks))
     async with connect(arguments, waiter.on_notice) as cluster:
-        volumes = await _agree_on_volumes(cluster, names, waiter, force=arguments.force) if arguments.volumes else {}
+        volumes = await _agree_on_volumes(cluster, names, waiter, is_agreed=arguments.yes) if arguments.volumes else {}
         for name in names:
             try:
                 status = await _remove(cluster, name, waiter, volumes.get(name)) or status
@@ -48,7 +70,7 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _agree_on_volumes(
-    cluster: orch.Client, stacks: Sequence[str], waiter: Waiter, *, force: bool
+    cluster: orch.Client, stacks: Sequence[str], waiter: Waiter, *, is_agreed: bool
 ) -> dict[str, list[StackVolume]]:
     """Lists the volumes of the stacks, and returns them once the user has agreed."""
     volumes = {name: await cluster.stacks.volumes(name) for name in stacks}
@@ -56,12 +78,11 @@ async def _agree_on_volumes(
     if copies:
         rows = [[copy.name, copy.node, _action(copy)] for copy in copies]
         print(*table_lines(["VOLUME", "NODE", "ACTION"], rows), sep="\n", flush=True)
-    if force:
+    if is_agreed:
         return volumes
-    if not can_ask():
-        raise CliError("nothing was removed", "--volumes asks first, and there is no terminal", "add --force")
     count = len({copy.name for copy in copies if not copy.keep_reason and not copy.obstacle})
-    if not waiter.confirm(f"Remove {', '.join(stacks)}, and delete the data of {counted(count, 'volume')}?"):
+    question = f"Remove {', '.join(stacks)}, and delete the data of {counted(count, 'volume')}?"
+    if not waiter.ask(question, "nothing was removed", "--volumes deletes data"):
         raise CliError("nothing was removed")
     return volumes
 
@@ -99,4 +120,5 @@ async def _delete_volumes(cluster: orch.Client, stack: str, listed: Sequence[Sta
     await cluster.stacks.remove_volumes(stack, listed, on_result=show)
 
 
-RM: Final = CommandHandler(_configure, _run)
+RM: Final = CommandHandler(_configure_rm, _run_rm)
+DOWN: Final = CommandHandler(_configure_down, _run_down)

@@ -480,7 +480,7 @@ class DeploymentPlanner:
         user = edited.update_status.paused_by
         if user:
             self._result.warnings.append(
-                f"{user} has paused the update of {name}: `orch service resume {name}` continues it"
+                f"{user} has paused the update of {name}: `orch rollout resume {name}` continues it"
             )
 
     @cached_property

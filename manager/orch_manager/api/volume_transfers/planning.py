@@ -517,7 +517,7 @@ def _constraint_advice(task: Task, node: Node) -> str:
         label = f"{key.removeprefix('node.labels.')}={value}"
         return f"give the node the label first: orch node update --label-add {label} {node.description.hostname}"
     if broken in task.spec.placement.team_constraints:
-        return f"choose another node, or have an admin run: orch team set {task.team} --constraint-rm '{broken}'"
+        return f"choose another node, or have an admin run: orch team update {task.team} --constraint-rm '{broken}'"
     return (
         "tasks stay with their data, so you can drop the constraint from the stack file, or with: "
         f"orch service update --constraint-rm '{broken}' {task.service_name}"

@@ -47,7 +47,9 @@ class Restore(Transfer):
         request = self._request
         settings = settings_of(self._store)
         if settings is None:
-            raise FailedPrecondition(self._what, "the cluster has no backup target", "see orch backup target --help")
+            raise FailedPrecondition(
+                self._what, "the cluster has no backup target", "see orch backup target set --help"
+            )
         if request.new_name:
             await self._check_new_name()
         self._streams.say(f"Reading the backups of {request.name}")

@@ -52,8 +52,8 @@ def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) 
 def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
     """Denials by role, quota, permissions and node name their original caller, whichever manager recorded them."""
     follower, other = sorted({1, 2, 3} - {healthy_cluster.leader()})
-    healthy_cluster.orch("team", "set", "shop", "--adopt", "--tasks", "1", "--memory", "1G")
-    healthy_cluster.orch("team", "set", "shop", "--memory", "unlimited")
+    healthy_cluster.orch("team", "create", "shop", "--adopt", "--tasks", "1", "--memory", "1G")
+    healthy_cluster.orch("team", "update", "shop", "--memory", "unlimited")
     config = healthy_cluster.user("dave", "--team=shop")
     listed = healthy_cluster.orch("team", "ls", "--format={{.Name}}, {{.Members}}, {{.Tasks}}, {{.Memory}}").stdout
     assert listed == "shop, dave, 0 of 1, 0B of unlimited\n"
@@ -76,7 +76,7 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
     assert permissions["privileges"] == ["privileged"]
-    healthy_cluster.orch("cluster", "user", "rm", "dave")
+    healthy_cluster.orch("user", "rm", "dave")
     healthy_cluster.orch("team", "rm", "shop")
 
     healthy_cluster.deploy("shop", web("user: no-such-user"), "--detach")

@@ -55,7 +55,7 @@ def test_remote_commands_work(playground: Playground, tmp_path: Path, platform: 
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=60) as response:
             return response.read()
 
-    playground.orch("cluster", "user", "add", platform, "--role", "admin", "-o", str(tmp_path / "context"))
+    playground.orch("user", "create", platform, "--role", "admin", "-o", str(tmp_path / "context"))
     orch("context", "import", "remote", "context")
     orch("context", "use", "remote")
     assert b"node-1" in orch("node", "ls")
@@ -75,7 +75,7 @@ def test_remote_commands_work(playground: Playground, tmp_path: Path, platform: 
         orch("cp", "stack.yml", "laptop_web:/www/")
         assert STACK.encode() in orch("cp", "laptop_web:/www/stack.yml", "-")
         orch("logs", "laptop_web")
-        orch("cluster", "backup", "backup")
+        orch("backup", "save", "backup")
         if platform == "darwin":
             orch("cp", "laptop_web:/www", "copy")
             assert (tmp_path / "copy/stack.yml").read_text() == STACK

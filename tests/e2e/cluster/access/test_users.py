@@ -58,7 +58,7 @@ def test_idle_streams_end_on_every_manager(tmp_path: Path, busybox: str) -> None
         wait_for(lambda: shells() == 1, "the local shell")
         removed, rotated = open_streams("removed"), open_streams("rotated")
 
-        playground.orch("cluster", "user", "rm", "removed")
+        playground.orch("user", "rm", "removed")
         for process in (*removed[0], *removed[1]):
             process.wait(20)
         for process in removed[0]:

@@ -33,9 +33,9 @@ COPY --from=make /made /
 def host(playground: Playground) -> Iterator[str]:
     """The registry's address. The cluster is logged in to it."""
     with registry_on_first_node(playground, requires_login=True) as registry:
-        playground.orch("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin", stdin=USER[1])
+        playground.orch("login", registry.host, "-u", USER[0], "--password-stdin", stdin=USER[1])
         yield registry.host
-        playground.orch("logout", "--cluster", registry.host)
+        playground.orch("logout", registry.host)
 
 
 def test_the_cache_of_a_stack_file_travels(playground: Playground, host: str, tmp_path: Path) -> None:

@@ -65,9 +65,9 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
         name = f"{registry.host}/app:1"
         text = f"services:\n  web: {{image: {name}, init: true}}\n"
         refusal = clean.deploy("private", text, ok=False).stderr
-        assert refusal.rstrip().endswith(f"log in: orch login --cluster {registry.host}")
+        assert refusal.rstrip().endswith(f"log in: orch login {registry.host}")
         assert "no such image" not in refusal
-        login = ("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin")
+        login = ("login", registry.host, "-u", USER[0], "--password-stdin")
         assert "rejected the user name or password" in clean.orch(*login, ok=False, stdin="wrong").stderr
         assert "Login Succeeded" in clean.orch(*login, stdin=USER[1]).stdout
         clean.deploy("private", text)
@@ -87,7 +87,7 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
         source.mkdir()
         (source / "Dockerfile").write_text(f"FROM {name}\nCMD cat /note\n")
         clean.orch("build", "-q", "-t", "built:1", str(source))
-        clean.orch("logout", "--cluster", registry.host)
+        clean.orch("logout", registry.host)
         clean.orch("image", "rm", "--force", name, "built:1")
         docker = clean.folder / "docker"
         docker.mkdir()

@@ -50,9 +50,7 @@ def test_commands_survive_the_loss_of_the_leader(
     leader = healthy_cluster.leader()
     others = [number for number in (1, 2, 3) if number != leader]
     endpoints = [f"--endpoint={healthy_cluster.node_layout(number).address}" for number in (leader, *others)]
-    healthy_cluster.orch(
-        "cluster", "user", "add", fault, "--role", "admin", *endpoints, "-o", str(tmp_path / "context")
-    )
+    healthy_cluster.orch("user", "create", fault, "--role", "admin", *endpoints, "-o", str(tmp_path / "context"))
     healthy_cluster.orch("context", "import", "remote", str(tmp_path / "context"))
     local, follower = (f"unix://{healthy_cluster.node_layout(number).manager_socket}" for number in (leader, others[0]))
 
@@ -108,7 +106,7 @@ def test_docker_env_names_a_manager_that_answers(
     first, second = (healthy_cluster.node_layout(number).address for number in (1, 2))
     for name, endpoints in (("both", (first, second)), ("closed", (f"{first}:1", f"{second}:1"))):
         options = [f"--endpoint={endpoint}" for endpoint in endpoints]
-        context = healthy_cluster.orch("cluster", "user", "add", name, "--role=read", *options, "-o", "-").stdout
+        context = healthy_cluster.orch("user", "create", name, "--role=read", *options, "-o", "-").stdout
         healthy_cluster.orch("context", "import", name, "-", stdin=context)
 
     def docker_env(name: str) -> tuple[dict[str, str], str]:

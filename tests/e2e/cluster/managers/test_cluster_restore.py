@@ -46,7 +46,7 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
             playground.orch("cluster", "leave", "--force", node=spare)
         playground.orch("node", "rm", "--force", "node-3", "node-4")
         build_test_image(playground, Path(busybox))
-        key = playground.orch("backup", "target", str(target)).stdout
+        key = playground.orch("backup", "target", "set", str(target)).stdout
         playground.orch("node", "update", "--label-add", "disk=fast", "--label-add", "cache=never", "node-1")
         playground.deploy("shop", STACK)
         playground.orch("run", "--name", "tool", "test:1", "true")
@@ -54,7 +54,7 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
             playground.orch("exec", service, "touch", "/data/kept")
         playground.deploy("stopped", "services: {web: {image: 'test:1', init: true}}")
         playground.orch("stack", "stop", "stopped")
-        playground.orch("cluster", "lock")
+        playground.orch("cluster", "update", "--autolock")
         playground.orch("backup", "run")
         assert "already in cluster" in playground.orch(*restore, stdin=key, ok=False).stderr
         playground.power_off(1)
@@ -64,7 +64,7 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         assert first.status == 1
         for gap in ("volume shop_data:", "orch volume rm shop_cache", "/usr/share", "labels.disk", "container tool"):
             assert gap in first.stdout
-        assert "orch cluster lock --show" in first.stdout
+        assert "orch cluster unlock-key" in first.stdout
         assert "orch stack start: stopped_web" in first.stdout
         playground.orch("node", "update", "--label-add", "disk=fast", "node-3", node=3)
         second = playground.orch(*restore, stdin=key, node=3).stdout
@@ -99,7 +99,7 @@ def test_a_restored_cluster_can_build_again(tmp_path: Path, busybox: str) -> Non
         playground.orch("image", "build", "--tag", "tools", str(context))
         (context / "Dockerfile").write_text("FROM tools AS first\nFROM test:1\nCOPY --from=first /Dockerfile /\n")
         playground.orch(*deploy)
-        key = playground.orch("backup", "target", target).stdout
+        key = playground.orch("backup", "target", "set", target).stdout
         playground.orch("backup", "run", limit_s=120)
         playground.power_off(1)
         playground.orch("cluster", "restore", "--from", target, stdin=key, node=2, limit_s=120)

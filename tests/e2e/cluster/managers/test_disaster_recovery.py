@@ -20,7 +20,7 @@ def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
     """The socket file that a killed manager leaves behind does not make a wrong key look right."""
     playground = Playground(f"unlock-{os.getpid()}", unique_subnet(7), tmp_path)
     with running_playground(playground):
-        key = max(playground.orch("cluster", "lock").stdout.split(), key=len)
+        key = max(playground.orch("cluster", "update", "--autolock").stdout.split(), key=len)
         wrong = key[:-10] + ("a" if key[-10].lower() != "a" else "b") + key[-9:]
         playground.kill("manager")
         wait_for(lambda: "process.refused" in playground.log_tail(), "a locked manager")
@@ -29,7 +29,7 @@ def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
             refused = playground.orch("cluster", "unlock", stdin=attempt, ok=False)
             assert refused.status
             assert "the key does not unlock" in refused.stderr
-            assert "cluster lock --show" in refused.stderr
+            assert "cluster unlock-key" in refused.stderr
         playground.orch("cluster", "unlock", stdin=key)
         playground.orch("node", "ls")
 
@@ -44,7 +44,7 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
 
     with running_playground(playground):
         before, backup = ready_nodes(), str(tmp_path / "backup")
-        playground.orch("cluster", "backup", backup)
+        playground.orch("backup", "save", backup)
         playground.power_off(1)
         for node in (2, 3):
             playground.orch("cluster", "leave", "--force", node=node)
@@ -94,7 +94,7 @@ def test_nodes_rejoin_a_backup_from_before_a_rotation(tmp_path: Path, busybox: s
     env = {"ORCH_CONFIG": str(tmp_path / "config")}
 
     def add_user(name: str) -> None:
-        context = playground.orch("cluster", "user", "add", name, "--role", "read", "-o", "-").stdout
+        context = playground.orch("user", "create", name, "--role", "read", "-o", "-").stdout
         playground.orch("context", "import", name, "-", stdin=context, env=env)
 
     def down_nodes() -> int:
@@ -109,9 +109,9 @@ def test_nodes_rejoin_a_backup_from_before_a_rotation(tmp_path: Path, busybox: s
         )
         before, backup = task_processes(playground.running("kept_web")), str(tmp_path / "backup")
         add_user("removed")
-        playground.orch("cluster", "backup", backup)
+        playground.orch("backup", "save", backup)
         add_user("late")
-        playground.orch("cluster", "user", "rm", "removed")
+        playground.orch("user", "rm", "removed")
         for _ in range(2):
             assert "Take a new backup" in playground.orch("cluster", "ca", "--rotate").stderr
         playground.partition("node-1|node-2")

@@ -98,18 +98,18 @@ def test_a_failed_init_names_the_cause_and_leaves_the_node_clean(bare: Playgroun
     for options, cause in (
         (("--datastore", "ftp://etcd"), "ftp://etcd"),
         (("--datastore", closed), closed),
-        (("--datastore-cafile", str(stranger.ca_file)), "CA"),
-        (("--datastore-cafile", "missing.pem"), str(Path("missing.pem").absolute())),
-        (("--datastore-certfile", "", "--datastore-keyfile", ""), "client certificate"),
-        (("--datastore-certfile", cert_file, "--datastore-keyfile", key_file), "client certificate"),
-        (("--datastore-keyfile", key_file), key_file),
+        (("--datastore-ca-file", str(stranger.ca_file)), "CA"),
+        (("--datastore-ca-file", "missing.pem"), str(Path("missing.pem").absolute())),
+        (("--datastore-cert-file", "", "--datastore-key-file", ""), "client certificate"),
+        (("--datastore-cert-file", cert_file, "--datastore-key-file", key_file), "client certificate"),
+        (("--datastore-key-file", key_file), key_file),
         (("--datastore", "embedded"), "applies only to etcd"),
     ):
         assert cause in refusal(bare, "cluster", "init", *bare.datastore_options, *options)
         assert "inactive" in bare.orch("node", "info").stdout
         assert not (bare.node.state_dir / "manager").exists()
     assert not keys(bare)
-    init(bare, "--datastore-certfile", os.path.relpath(etcd.datastore_spec(bare.layout).cert_file))
+    init(bare, "--datastore-cert-file", os.path.relpath(etcd.datastore_spec(bare.layout).cert_file))
     assert keys(bare)
 
 
@@ -147,9 +147,9 @@ def test_managers_come_and_go(bare: Playground, tmp_path: Path) -> None:
     """
     spec = etcd.datastore_spec(bare.layout)
     cert_file = Path(shutil.copy(spec.cert_file, tmp_path))
-    init(bare, "--datastore-certfile", str(cert_file))
+    init(bare, "--datastore-cert-file", str(cert_file))
     bare.orch("config", "create", "kept", "-", stdin="x")
-    assert "managers need no quorum" in refusal(bare, "cluster", "recover", "--force")
+    assert "managers need no quorum" in refusal(bare, "cluster", "recover", "--yes")
     assert "managers need no quorum" in DockerCli(bare)("swarm", "init", "--force-new-cluster", ok=False).stderr
     cert_file.unlink()  # The first manager has read it.
     assert str(cert_file) in refusal(bare, *join_command(bare, "manager"), node=2)
@@ -167,8 +167,8 @@ def test_managers_come_and_go(bare: Playground, tmp_path: Path) -> None:
     wait_for_voters(bare, 1)
     bare.orch("node", "rm", "--force", "node-2")
 
-    own = ("--datastore-certfile", spec.cert_file, "--datastore-keyfile", spec.key_file)
-    assert "no file" in refusal(bare, *join_command(bare, "worker"), *own, "--datastore-keyfile", "typo", node=2)
+    own = ("--datastore-cert-file", spec.cert_file, "--datastore-key-file", spec.key_file)
+    assert "no file" in refusal(bare, *join_command(bare, "worker"), *own, "--datastore-key-file", "typo", node=2)
     bare.orch(*join_command(bare, "worker"), *own, node=2)
     cert_file.unlink()
     bare.orch("node", "promote", "node-2")
@@ -230,10 +230,10 @@ def test_a_backup_moves_between_the_datastores(bare: Playground, tmp_path: Path,
     bare.deploy("kept", "services: {web: {image: test:1, deploy: {placement: {constraints: [node.role == worker]}}}}")
     before, backup = task_processes(bare.running("kept_web")), str(tmp_path / "backup")
     for options in ((), bare.datastore_options, bare.datastore_options):
-        bare.orch("cluster", "backup", backup)
+        bare.orch("backup", "save", backup)
         bare.orch("cluster", "leave", "--force")
         if options:
-            assert "missing" in refusal(bare, "cluster", "restore", backup, *options, "--datastore-cafile", "missing")
+            assert "missing" in refusal(bare, "cluster", "restore", backup, *options, "--datastore-ca-file", "missing")
         bare.orch("cluster", "restore", backup, *options)
         assert bool(keys(bare)) == bool(options)
         wait_for(lambda: not bare.orch("exec", *before, "true", ok=False).status, "the worker to return", 60)
@@ -248,7 +248,7 @@ def test_the_keys_of_routes_stay_secret_and_move_with_the_state(bare: Playground
     bare.deploy("shop", "services: {web: {image: test:1, x-orch: {routes: [{host: shop.example.com, port: 80}]}}}")
 
     def stored_keys() -> set[bytes]:
-        bare.orch("cluster", "backup", str(backup))
+        bare.orch("backup", "save", str(backup))
         return set(re.findall(rb"BEGIN PRIVATE KEY-----\n.+\n(.+)\n", backup.read_bytes())) - {
             restore(read_backup(io.BytesIO(backup.read_bytes())), 0).cluster.root_ca.key_pem.splitlines()[2]
         }
@@ -287,10 +287,10 @@ def test_the_keys_of_routes_stay_secret_and_move_with_the_state(bare: Playground
 def test_a_killed_manager_needs_the_current_unlock_key(bare: Playground) -> None:
     """Both managers need the rotated key. A locked cluster can be left, which erases its state."""
     init(bare)
-    old = max(bare.orch("cluster", "lock").stdout.split(), key=len)
+    old = max(bare.orch("cluster", "update", "--autolock").stdout.split(), key=len)
     bare.orch(*join_command(bare, "manager"), node=2)
     wait_for_voters(bare, 2)
-    new = max(bare.orch("cluster", "lock", "--rotate").stdout.split(), key=len)
+    new = max(bare.orch("cluster", "unlock-key", "--rotate").stdout.split(), key=len)
     for node in (2, 1):
         bare.orch("node", "ls", node=node)
         bare.kill("manager", node)
@@ -309,8 +309,8 @@ def test_a_locked_cluster_is_restored_without_its_key_on_the_disk(bare: Playgrou
     """The restored manager starts automatically once, and needs the backup's unlock key from then on."""
     init(bare)
     bare.orch("config", "create", "kept", "-", stdin="x")
-    key = max(bare.orch("cluster", "lock").stdout.split(), key=len)
-    bare.orch("cluster", "backup", backup := str(tmp_path / "backup"))
+    key = max(bare.orch("cluster", "update", "--autolock").stdout.split(), key=len)
+    bare.orch("backup", "save", backup := str(tmp_path / "backup"))
     bare.orch("cluster", "leave", "--force")
     bare.orch("cluster", "restore", backup, *bare.datastore_options)
     wait_for_configs(bare, "kept")
@@ -324,9 +324,9 @@ def test_only_administrators_learn_the_endpoints(bare: Playground, tmp_path: Pat
     """Other users, over TLS, see no address of etcd and cannot migrate, whether etcd works or not."""
     init(bare)
     env = {"ORCH_CONFIG": str(tmp_path / "config")}
-    bare.orch("team", "set", "shop")
+    bare.orch("team", "create", "shop")
     for name, *options in (("rita", "--role", "read"), ("dave", "--team", "shop")):
-        bare.orch("cluster", "user", "add", name, *options, "-o", str(tmp_path / name))
+        bare.orch("user", "create", name, *options, "-o", str(tmp_path / name))
         bare.orch("context", "import", name, str(tmp_path / name), env=env)
 
     def check(name: str) -> None:
@@ -353,9 +353,9 @@ def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busy
     bare.orch("config", "create", "settings", "-", stdin=config)
     service = f"{{image: test:1, environment: {{TOKEN: x{variable}}}}}"
     bare.deploy("hidden", f"services: {{web: {service}}}")
-    unlock_key = max(bare.orch("cluster", "lock").stdout.split(), key=len)
+    unlock_key = max(bare.orch("cluster", "update", "--autolock").stdout.split(), key=len)
     backup = tmp_path / "backup"
-    bare.orch("cluster", "backup", str(backup))
+    bare.orch("backup", "save", str(backup))
     with backup.open("rb") as stream:
         _, items = read_snapshot(io.BytesIO(read_backup(stream).data))
     (root,) = [item.root_ca for item in items if isinstance(item, Cluster)]

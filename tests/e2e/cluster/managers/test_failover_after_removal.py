@@ -18,5 +18,5 @@ def test_a_failover_brings_back_a_lost_volume(tmp_path: Path, busybox: str) -> N
         db = Database(cluster)
         cluster.power_off(db.node)
         db.orch("node", "rm", "--force", db.node)
-        assert f"{db.node} has been removed" in db.orch("volume", "failover", "--force", db.volume).stdout
+        assert f"{db.node} has been removed" in db.orch("volume", "failover", "--yes", db.volume).stdout
         assert db.rows(db.standby) == ["first"]

@@ -36,7 +36,7 @@ def test_there_and_back_under_a_service_and_a_writer(tmp_path: Path, busybox: st
         build_test_image(playground, Path(busybox))
         playground.deploy("kept", "services: {web: {image: test:1, deploy: {replicas: 3}}}")
         before = task_processes(playground.running("kept_web"))
-        playground.orch("cluster", "lock")
+        playground.orch("cluster", "update", "--autolock")
         playground.orch("cluster", "update", "--dispatcher-heartbeat", "2s")
         etcd, writer = playground.datastore_options, pool.submit(write)
         try:

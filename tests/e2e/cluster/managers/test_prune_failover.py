@@ -12,7 +12,7 @@ import pytest
 from support.cluster.playground_driver import ORCH, Playground
 
 pytestmark = pytest.mark.long
-ORCH_COMMANDS = ("volume prune -af", "image prune", "builder prune", "network prune", "system prune", "system df")
+ORCH_COMMANDS = ("volume prune -ay", "image prune", "builder prune", "network prune", "system prune", "system df")
 DOCKER_COMMANDS = ("volume prune", "image prune", "container prune", "network prune", "system prune")
 
 

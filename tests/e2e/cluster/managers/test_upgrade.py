@@ -229,7 +229,7 @@ def begin_releases(playground: Playground) -> None:
     assert "awaits promotion" in str(release(playground, "canary", 2))
     release(playground, "paused", 2, "--detach")
     wait_for(lambda: versions(playground, "paused") == [1, 2], "the first batch")
-    playground.orch("service", "pause", "paused_web")
+    playground.orch("rollout", "pause", "paused_web")
     assert release(playground, "waiting", 2, ok=False).status
 
 
@@ -246,8 +246,8 @@ def finish_releases(playground: Playground) -> None:
     assert services["waiting_web"].wait.service == "waiting_migrate"
     serving = task_processes(playground.running("waiting_web"))
 
-    playground.orch("service", "resume", "--detach", "paused_web")
-    playground.orch("service", "promote", "canary_web")
+    playground.orch("rollout", "resume", "--detach", "paused_web")
+    playground.orch("rollout", "promote", "canary_web")
     assert versions(playground, "canary") == [2, 2]
     playground.orch("service", "rollback", "canary_web")
     assert versions(playground, "canary") == [1, 1]
@@ -400,7 +400,7 @@ def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, man
             stack.enter_context(running_playground(playground))
             build_test_image(playground, Path(busybox))
             playground.deploy("app", STACK)
-            playground.orch("cluster", "lock")
+            playground.orch("cluster", "lock")  # the old release's command
         before = task_processes(playground.running())
         with held_connections(playground):
             result = hosts.upgrade("--force") if managers == 2 else hosts.upgrade()

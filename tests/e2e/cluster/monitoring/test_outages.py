@@ -46,7 +46,7 @@ def own_lab(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> It
 def hook(own_lab: Lab) -> Iterator[Receiver]:
     """The cluster's only destination for notifications."""
     with receiving(Http, str(own_lab.playground.layout.gateway)) as receiver:
-        own_lab.playground.orch("notify", "add", f"http://{receiver.address}/")
+        own_lab.playground.orch("notify", "create", f"http://{receiver.address}/")
         yield receiver
         print(*(request.body for request in receiver.requests), problems(own_lab.playground), sep="\n")
 
@@ -65,7 +65,7 @@ def test_a_busy_half_hour_raises_no_alarm(own_lab: Lab, hook: Receiver) -> None:
     """Releases, autoscaling and backups under load give neither a problem nor a message."""
     cluster = own_lab.playground
     (cluster.folder / "target").mkdir()
-    cluster.orch("backup", "target", str(cluster.folder / "target"), limit_s=200)
+    cluster.orch("backup", "target", "set", str(cluster.folder / "target"), limit_s=200)
     version = 0
     cluster.deploy("busy", busy_stack(version), limit_s=200)
     web, wiki = own_lab.sites("web.example.com"), own_lab.sites("wiki.example.com")

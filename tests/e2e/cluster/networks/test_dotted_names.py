@@ -59,7 +59,7 @@ def test_commands_and_dns_accept_names_with_dots(trio: Playground, tmp_path: Pat
         refusal = trio.orch("service", "create", "--name", "dots_web.2", "test:1", ok=False)
         assert "reads as a task of a service dots_web" in refusal.stderr
     finally:
-        trio.orch("stack", "rm", "--volumes", "--force", "dots")
+        trio.orch("stack", "rm", "--volumes", "--yes", "dots")
     assert trio.orch("logs", "--raw", "dots_web.api.2").stdout == "I am dots_web.api/2\n"
     assert trio.orch("logs", "--raw", "dots_web").stdout == "I am dots_web/1\n"
     assert len(trio.orch("logs", "--raw", f"dots_log.agent.{node}").stdout.splitlines()) == 1

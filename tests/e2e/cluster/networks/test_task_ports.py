@@ -129,7 +129,7 @@ def test_forwarding_outlives_its_manager(healthy_cluster: Playground, tmp_path: 
     """After the loss of the manager that it uses, new connections go through another one."""
     env = {"ORCH_CONFIG": str(tmp_path / "config")}
     healthy_cluster.deploy("shop", f"{SERVERS}    deploy: {{placement: {{constraints: [node.role==worker]}}}}")
-    healthy_cluster.orch("cluster", "user", "add", "ann", "--role", "admin", "-o", str(tmp_path / "ann"))
+    (tmp_path / "ann").write_text(healthy_cluster.user_context("ann", "--role", "admin"))
     healthy_cluster.orch("context", "import", "ann", str(tmp_path / "ann"), env=env)
 
     def echoes() -> bool:

@@ -74,13 +74,13 @@ def attacker(module_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Itera
     web = service(VICTIM, {"host": OWN_CERTIFICATE, "certificate": "pem"}, version="bank")
     playground.deploy("bank", json.dumps({"services": {"web": web}, "secrets": {"pem": {"file": str(folder / "pem")}}}))
     with playground.team("evil"):
-        context = playground.orch("cluster", "user", "add", "eve", "--team=evil", "--output=-")
+        context = playground.orch("user", "create", "eve", "--team=evil", "--output=-")
         playground.orch("context", "import", "eve", "-", stdin=context.stdout, env={"XDG_CONFIG_HOME": str(folder)})
         attacker = Attacker(lab, folder)
         deploy = ("deploy", "--name", "evil", playground.file(json.dumps({"services": {"web": service(ATTACKER)}})))
-        assert "orch team set evil --domain" in attacker.orch(*deploy).stderr
+        assert "orch team update evil --domain" in attacker.orch(*deploy).stderr
         # The administrator is too generous: the domain covers the victim's hosts.
-        playground.orch("team", "set", "evil", "--domain", "*.example.com")
+        playground.orch("team", "update", "evil", "--domain", "*.example.com")
         assert (result := attacker.orch(*deploy)).status == 0, result
         yield attacker
     lab.playground.remove_stacks()
@@ -171,7 +171,7 @@ def test_no_key_can_be_read(attacker: Attacker) -> None:
     assert not [text for text in seen if b"PRIVATE KEY" in text and VICTIM.encode() in text]
     assert not [text for text in seen if any(fragment in text for fragment in fragments)]
 
-    assert attacker.orch("cluster", "backup", str(attacker.folder / "backup")).status != 0
+    assert attacker.orch("backup", "save", str(attacker.folder / "backup")).status != 0
     stolen = {"pem": {"external": True, "name": "bank_pem"}}
     assert attacker.deploy(service({"host": "e.evil.example.com", "certificate": "pem"}), secrets=stolen).status != 0
     (secret,) = (item.secret for item in playground.objects(ObjectKind.OBJECT_KIND_SECRET) if "bank_pem" in str(item))

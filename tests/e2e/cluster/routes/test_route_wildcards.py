@@ -47,7 +47,10 @@ def bind_account(lab: Lab, key: str = EAB_KEY) -> None:
 
 
 def set_zone(lab: Lab, variables: str, zone: str = "example.com", provider: str = "ddns", *, ok: bool = True) -> Result:
-    return lab.playground.orch("domain", "dns", zone, "--provider", provider, "--env-file", "-", stdin=variables, ok=ok)
+    verb = "update" if zone in lab.playground.orch("dns-zone", "ls", "-q").stdout.split() else "create"
+    return lab.playground.orch(
+        "dns-zone", verb, zone, "--provider", provider, "--env-file", "-", stdin=variables, ok=ok
+    )
 
 
 def wait_for_error(lab: Lab, text: str) -> None:
@@ -65,14 +68,14 @@ def split_horizon(trio: Playground, name_servers: int = 1) -> Iterator[tuple[Lab
         route_lab(trio, resolver=servers.addresses[-1], eab_key=EAB_KEY) as lab,
     ):
         options = ("--provider=ddns", "--env-file=-", f"--resolver={servers.addresses[0]}")
-        trio.orch("domain", "dns", "example.com", *options, stdin=servers.variables())
+        trio.orch("dns-zone", "create", "example.com", *options, stdin=servers.variables())
         try:
             bind_account(lab)
             yield lab, servers
             wait_for(lambda: servers.challenges("example.com") == FOREIGN, "the records to be deleted", 60)
         finally:
             lab.playground.remove_stacks()
-            trio.orch("domain", "rm", "--force", "example.com")
+            trio.orch("dns-zone", "rm", "--force", "example.com")
             trio.orch("cluster", "update", "--acme-eab-id", "")
 
 
@@ -141,7 +144,7 @@ def check_refusals(lab: Lab, servers: NameServers) -> None:
             assert reason in refused
             assert "hunter2" not in refused.lower()
     assert "cannot find example.org" in set_zone(lab, servers.variables(), "example.org", ok=False).stderr
-    assert not lab.playground.orch("domain", "ls", "-q").stdout
+    assert not lab.playground.orch("dns-zone", "ls", "-q").stdout
 
 
 @pytest.mark.long
@@ -150,7 +153,7 @@ def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: 
     with dns_lab(tmp_path, busybox) as (lab, servers):
         check_refusals(lab, servers)
         refused = lab.deploy("shop", web=service("*.example.com"), ok=False)
-        assert re.search(r":1: service shop_web.*orch domain dns example.com", refused.stderr, re.DOTALL)
+        assert re.search(r":1: service shop_web.*orch dns-zone create example.com", refused.stderr, re.DOTALL)
         set_zone(lab, servers.variables("reader"))
         refused = lab.deploy("shop", web=service("private.example.com"), ok=False)
         assert "requires an external account binding" in refused.stderr
@@ -163,8 +166,8 @@ def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: 
         assert lab.pebble.validations("private.example.com") == 1
 
         resolver = f"--resolver={servers.addresses[0]}"
-        lab.playground.orch("domain", "dns", "_acme-challenge.alias.example.com", "--provider=cname", resolver)
-        assert servers.addresses[0] in lab.playground.orch("domain", "ls").stdout
+        lab.playground.orch("dns-zone", "create", "_acme-challenge.alias.example.com", "--provider=cname", resolver)
+        assert servers.addresses[0] in lab.playground.orch("dns-zone", "ls").stdout
         lab.deploy("more", "-d", web=service("*.alias.example.com", "outside.example.com", "delegated.example.com"))
         wait_for_error(lab, "leads to _acme-challenge.example.net, which is in no zone")
         wait_for_error(lab, "delegated.example.com is a zone of its own")
@@ -179,12 +182,12 @@ def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: 
         assert "ACME key ID" in lab.playground.orch("cluster", "info").stdout
         lab.deploy("restored", "-d", web=service({"host": "*.restored.example.com", "redirect": "private.example.com"}))
         lab.sites("ann.restored.example.com")
-        assert "--force" in lab.playground.orch("domain", "rm", "example.com", ok=False).stderr
-        lab.playground.orch("domain", "rm", "--force", "example.com")
+        assert "--force" in lab.playground.orch("dns-zone", "rm", "example.com", ok=False).stderr
+        lab.playground.orch("dns-zone", "rm", "--force", "example.com")
 
 
 def check_nowhere(playground: Playground, *credentials: str) -> None:
-    commands = ("domain ls", "route ls --no-trunc", "cluster info --format json", "status", "doctor")
+    commands = ("dns-zone ls", "route ls --no-trunc", "cluster info --format json", "status", "doctor")
     shown = [playground.orch(*words.split(), ok=False).stdout for words in commands]
     shown += (playground.orch("events", "--since=1h", "--until=0s", kind).stdout for kind in ("--all", "--audit"))
     socket = playground.node.docker_socket

@@ -195,8 +195,9 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
     wait_for(lambda: compared in lab.playground.orch("service", "ps", "canary_web").stderr, "the canary's errors")
     problem = "has a canary that fails requests"
     wait_for(lambda: problem in lab.playground.orch("status", "canary", ok=False).stdout, "the stored failure")
-    for kind, name in (("service", "canary_web"), ("stack", "canary")):
-        assert f"orch {kind} promote --force {name}" in lab.playground.orch(kind, "promote", name, ok=False).stderr
+    for name in ("canary_web", "canary"):
+        refused = lab.playground.orch("rollout", "promote", name, ok=False)
+        assert f"orch rollout promote --force {name}" in refused.stderr
 
     lab.playground.orch("service", "rollback", "canary_web")
     assert {site.post().status for site in sites * 20} == {200}

@@ -502,7 +502,7 @@ def test_prunes_spare_what_a_rollback_needs(clean: Playground) -> None:
     clean.deploy("spared", first + "volumes: {data: {}}\nnetworks: {back: {}}")
     clean.deploy("spared", service % ("true", ""))
     assert "spared" not in clean.orch("network", "prune", "--force").stdout
-    assert "spared" not in clean.orch("volume", "prune", "--all", "--force").stdout
+    assert "spared" not in clean.orch("volume", "prune", "--all", "--yes").stdout
     clean.orch("stack", "rollback", "spared")
     assert clean.orch("exec", "spared_web", "cat", "/d/runs").stdout.split() == ["x", "x"]
     clean.orch("stack", "rm", "spared")

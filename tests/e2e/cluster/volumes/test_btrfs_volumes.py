@@ -36,7 +36,7 @@ def node(tmp_path: Path, busybox: str) -> Iterator[Playground]:
     playground = Playground(f"pool-{os.getpid()}", unique_subnet(8), tmp_path)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
-        playground.orch("backup", "target", str(tmp_path / "target"))
+        playground.orch("backup", "target", "set", str(tmp_path / "target"))
         yield playground
 
 

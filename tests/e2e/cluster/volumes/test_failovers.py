@@ -35,7 +35,7 @@ def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
     assert refused.status == 1
     assert f"{old} was last heard at" in refused.stdout
     assert "may still be serving" in refused.stdout
-    db.orch("volume", "failover", "--force", db.volume)
+    db.orch("volume", "failover", "--yes", db.volume)
     db.write("new-side", db.place(new)[1])
     db.write("late", old_root)
     cluster.recover(LIMIT_S)
@@ -46,7 +46,7 @@ def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
     assert f"has a diverged copy on {old}" in status
     assert f"failed over from {old} to {new}, with the data as of" in status
 
-    db.orch("volume", "prune", "--all", "--force")
+    db.orch("volume", "prune", "--all", "--yes")
     assert "has diverged" in db.orch("volume", "move", "--force", db.volume, old, ok=False).stderr
     assert "has diverged" in db.orch("node", "drain", "--move-volumes", new, ok=False).stderr
     assert db.saved_rows(old) == ["first", "old-side", "late", "stop"]
@@ -54,7 +54,7 @@ def test_both_sides_of_a_partition_keep_their_rows(cluster: Playground) -> None:
     assert "may be all that is left" in again.stderr
 
     cluster.power_off(new)
-    db.orch("volume", "failover", "--force", db.volume)
+    db.orch("volume", "failover", "--yes", db.volume)
     assert db.rows(old) == ["first", "new-side"]
     (kept,) = db.directory(old).parents[1].glob(f"{db.volume}-before-restore-*")
     assert db.saved_rows(old, kept.name) == ["first", "old-side", "late", "stop"]
@@ -67,7 +67,7 @@ def test_a_failover_waits_for_the_tasks_that_waited_for_the_data(cluster: Playgr
     db.orch("run", "--detach", "--name", "viewer", "--volume", f"{db.volume}:/data", "test:1", "sleep", "infinity")
     cluster.power_off(db.node)
     wait_for(lambda: "Pending" in db.orch("ps", f"{db.stack}_db").stdout, "a task without a node", LIMIT_S)
-    result = db.orch("volume", "failover", "--force", db.volume)
+    result = db.orch("volume", "failover", "--yes", db.volume)
     assert f"Starting {db.stack}_db.1 on {db.standby}" in result.stderr
     assert result.stderr.count("warning") == 1
     assert f"container viewer cannot leave {db.node}" in result.stderr
@@ -114,14 +114,14 @@ def test_a_failover_can_be_repeated_after_the_leader_has_died(cluster: Playgroun
     volumes = db.directory(db.standby).parents[1]
     with (volumes / ".lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        command, leader = db.start("volume", "failover", "--force", db.volume)
+        command, leader = db.start("volume", "failover", "--yes", db.volume)
         waiting = f":{os.fstat(lock.fileno()).st_ino} "
         locks = Path("/proc/locks")
         wait_for(lambda: any("->" in each and waiting in each for each in locks.read_text().split("\n")), "the commit")
         cluster.kill("manager", leader)
     with command:
         assert command.wait(LIMIT_S) != 0
-    wait_for(lambda: not db.orch("volume", "failover", "--force", db.volume, ok=False).status, "a failover", LIMIT_S)
+    wait_for(lambda: not db.orch("volume", "failover", "--yes", db.volume, ok=False).status, "a failover", LIMIT_S)
     assert db.rows(db.standby) == ["first"]
 
 

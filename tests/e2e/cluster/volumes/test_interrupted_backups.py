@@ -45,7 +45,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[
     playground = Playground(f"kills-{os.getpid()}", unique_subnet(6), tmp_path_factory.mktemp("kills"), workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
-        playground.orch("backup", "target", str(playground.folder / "target"))
+        playground.orch("backup", "target", "set", str(playground.folder / "target"))
         playground.deploy("shop", STACK)
         with (volumes(playground) / "shop_data/_data/blob").open("wb", buffering=0) as file:
             file.write(BLOB)

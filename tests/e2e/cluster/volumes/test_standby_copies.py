@@ -106,7 +106,7 @@ def test_the_standby_has_the_images(shop: Playground, busybox: str) -> None:
     """It pulls that of the rollback with the login, and keeps it in a prune. Only node-1 reaches the registry."""
     with registry_on_first_node(shop, requires_login=True) as registry:
         on_node(shop.node, lambda: registry.push("app", "1", busybox_image(busybox, "standby")))
-        shop.orch("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin", stdin=USER[1])
+        shop.orch("login", registry.host, "-u", USER[0], "--password-stdin", stdin=USER[1])
         shop.deploy("blog", BLOG % (f"{registry.host}/app:1", "node.hostname == node-1"))
         shop.deploy("blog", BLOG % ("test:1", "node.hostname != node-3"))
         shop.orch("volume", "move", "blog_data", "node-2")
@@ -123,6 +123,6 @@ def test_the_standby_has_the_images(shop: Playground, busybox: str) -> None:
 
 def test_removal(shop: Playground) -> None:
     """No snapshot outlives its volume."""
-    shop.orch("stack", "rm", "--volumes", "--force", "shop")
+    shop.orch("stack", "rm", "--volumes", "--yes", "shop")
     for node in shop.nodes:
         wait_for(lambda node=node: not snapshots_on(shop, node.number, "shop_data"), "the snapshots to go")  # type: ignore[misc]

@@ -35,7 +35,7 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, debian: Path) -> Iterat
         request.param(tmp_path / "target", str(playground.layout.gateway)) as target,
     ):
         playground.orch("image", "import", str(debian / "image.tar"), "databases:1")
-        playground.orch("backup", "target", *target.arguments, limit_s=LIMIT_S)
+        playground.orch("backup", "target", "set", *target.arguments, limit_s=LIMIT_S)
         playground.deploy("shop", STACK % (debian / "usr"), limit_s=LIMIT_S)
         yield playground
 

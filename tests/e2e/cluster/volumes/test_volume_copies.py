@@ -76,7 +76,7 @@ def test_only_a_command_that_names_it_deletes_the_newer_data_of_a_returned_node(
         ("rm", "--force", "ledger"),
     ):
         assert remove in trio.orch("volume", *command, ok=False).stderr
-    trio.orch("volume", "prune", "--all", "--force", "--filter", "label=ledger")
+    trio.orch("volume", "prune", "--all", "--yes", "--filter", "label=ledger")
     assert ApiClient(trio.node_layout(2).docker_socket).request("DELETE", "/volumes/ledger?force=1").status == 409
     assert listed(trio, "ledger") == ["node-2 diverged", "node-3 current"]
     assert trio.orch(*run, "ls", "/data").stdout == "old\n"

@@ -72,7 +72,7 @@ def test_the_application_answers_again_and_a_notification_has_the_time(tmp_path:
             return cluster.orch("exec", "shop_db", "psql", "-U", "postgres", "-Atc", statement, node=survivor).stdout
 
         cluster.orch("image", "load", "--input", str(image))
-        cluster.orch("notify", "add", f"http://{hook.address}/hook")
+        cluster.orch("notify", "create", f"http://{hook.address}/hook")
         cluster.orch("volume", "create", "--node", cluster.node_layout(old).hostname, "shop_data")
         cluster.deploy("shop", STACK.replace("ACKS", str(acks)), limit_s=180)
         wait_for_standby(cluster, "shop_data", 180)  # the conversion to btrfs restarts the database

@@ -41,7 +41,7 @@ def in_each_volume(cluster: Playground, command: str) -> list[str]:
 
 def test_a_large_group_is_restored(cluster: Playground) -> None:
     (cluster.folder / "target").mkdir()
-    cluster.orch("backup", "target", str(cluster.folder / "target"))
+    cluster.orch("backup", "target", "set", str(cluster.folder / "target"))
     deploy(cluster, backup="@yearly")
     in_each_volume(cluster, "echo saved > rows")
     cluster.orch("backup", "run", "shop_v0", limit_s=600)
@@ -57,5 +57,5 @@ def test_a_large_group_fails_over(cluster: Playground) -> None:
     standby = wait_for_standby(cluster, "shop_v0", 180)
     cluster.power_off(2 if standby == "node-3" else 3)
     wait_for(lambda: "Down" in cluster.orch("node", "ls").stdout, "the node to be down", 60)
-    cluster.orch("volume", "failover", "--force", "shop_v0")
+    cluster.orch("volume", "failover", "--yes", "shop_v0")
     assert in_each_volume(cluster, "cat rows") == ["saved"] * len(NAMES)

@@ -40,7 +40,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[
         build_test_image(playground, Path(busybox))
         playground.orch("cluster", "update", "--dispatcher-heartbeat", "2s")
         (playground.folder / "target").mkdir()
-        playground.orch("backup", "target", str(playground.folder / "target"))
+        playground.orch("backup", "target", "set", str(playground.folder / "target"))
         playground.deploy("shop", STACK)
         write(playground, "saved")
         playground.orch("backup", "run", "shop_data")
@@ -77,7 +77,7 @@ def test_a_restore_can_be_undone(cluster: Playground) -> None:
     output = cluster.orch("volume", "restore", "shop_data").stderr
     assert rows(cluster) == {"saved"}
     assert "a restore or a failover has replaced" in cluster.orch("status", ok=False).stdout
-    cluster.orch("volume", "prune", "--all", "--force")
+    cluster.orch("volume", "prune", "--all", "--yes")
     cluster.orch("stack", "stop", "shop")
     follow(cluster, output, "To go back to it")
     cluster.orch("stack", "start", "shop")

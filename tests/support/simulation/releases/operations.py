@@ -227,7 +227,7 @@ class FollowAdvice(Operation):
     async def run(self, world: World) -> Result:
         known = {
             f"orch service rollback {world.site}": RollBackService(),
-            f"orch service resume {world.site}": Resume(),
+            f"orch rollout resume {world.site}": Resume(),
         }
         for problem in await world.api.cluster.status("shop"):
             rollback = re.fullmatch(r"orch stack rollback shop(?: --to (\d+))?", problem.command)

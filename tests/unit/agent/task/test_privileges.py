@@ -90,7 +90,7 @@ def test_denials_come_from_options_and_the_environment(
     monkeypatch.setenv("ORCHD_DENY", "privileged bind:/srv/keys/")
     options = read_options(["--deny", "bind://mnt", "--allow", "gpus"])
     assert list(options.deny) == ["privileged", "bind:/srv/keys", "bind:/mnt"]
-    assert "orch team set" in capsys.readouterr().err
+    assert "orch team update" in capsys.readouterr().err
     with pytest.raises(SystemExit):
         read_options(["--deny", "everything"])
     monkeypatch.setenv("ORCHD_DENY", "everything")

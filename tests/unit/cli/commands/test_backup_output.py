@@ -28,7 +28,7 @@ def test_progress_names_the_step_and_its_subject(name: str, volume: str, subject
 @pytest.mark.parametrize(
     ("handler", "words", "hint"),
     [
-        (backup.LS, "", "orch backup target URL"),
+        (backup.LS, "", "orch backup target set URL"),
         (backup.LS, "typo", "no backup of typo"),
         (volume_transfer.RESTORE, "db --at 3h", "orch backup run db"),
     ],

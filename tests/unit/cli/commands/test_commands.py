@@ -148,15 +148,15 @@ def test_a_build_does_not_use_up_the_timeout(tmp_path: Path, monkeypatch: pytest
     assert (len(fake.built), result.status) == (1, 0), result.err
 
 
-@pytest.mark.parametrize("verb", ["restart", "rollback", "resume", "promote"])
-def test_a_missing_service_does_not_hide_the_next(tmp_path: Path, verb: str) -> None:
+@pytest.mark.parametrize("command", ["service restart", "service rollback", "rollout resume", "rollout promote"])
+def test_a_missing_service_does_not_hide_the_next(tmp_path: Path, command: str) -> None:
     """A command with several services tries them all."""
 
     class Refusing(FakeControl):
         async def Update(self, request: Any, _context: Any) -> Any:  # noqa: N802
             raise NotFound(f"cannot find {request.id}")
 
-    result = run(tmp_path, Refusing(), "service", verb, "first", "second")
+    result = run(tmp_path, Refusing(), *command.split(), "first", "second")
     assert (result.status, "first" in result.err, "second" in result.err) == (1, True, True)
 
 

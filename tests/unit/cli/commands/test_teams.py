@@ -69,12 +69,12 @@ def test_set_changes_only_what_it_names(tmp_path: Path) -> None:
     """Removing what the team does not have is an error."""
     fake = WithTeams()
     words = ("--allow-rm=bind:/srv/shop/", "--domain=Shop.test", "--tasks=unlimited", "--ports=default")
-    assert run(tmp_path, fake, "team", "set", "shop", *words).status == 0
+    assert run(tmp_path, fake, "team", "update", "shop", *words).status == 0
     assert (fake.stored.privileges, fake.stored.domains) == (SHOP.privileges[1:], [*SHOP.domains, "shop.test"])
     assert (fake.stored.HasField("tasks"), fake.stored.ports, fake.stored.memory_bytes) == (False, [], 2**33)
-    assert "not among its networks (proxy)" in run(tmp_path, fake, "team", "set", "shop", "--network-rm=lan").err
+    assert "not among its networks (proxy)" in run(tmp_path, fake, "team", "update", "shop", "--network-rm=lan").err
     for number in ("--tasks=-1", f"--tasks={2**64}", "--memory=much", "--ports=0-"):
-        assert "orch team set --help" in run(tmp_path, fake, "team", "set", "shop", number).err
+        assert "orch team update --help" in run(tmp_path, fake, "team", "update", "shop", number).err
 
 
 def test_stacks_show_a_team_only_if_one_has_any(tmp_path: Path) -> None:

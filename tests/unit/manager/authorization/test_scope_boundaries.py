@@ -122,7 +122,7 @@ def test_a_host_port_of_another_stack_cannot_be_taken(owners: list[str], *, is_a
         ("", 1024, ""),
         ("shop", 443, ""),
         ("shop", 8099, ""),
-        ("shop", 8100, "orch team set shop --ports 443,8000-8099,8100"),
+        ("shop", 8100, "orch team update shop --ports 443,8000-8099,8100"),
         ("shop", 0, ""),
         ("blog", 443, "of another team"),
         ("blog", 8000, "of another team"),

@@ -51,4 +51,4 @@ def test_denied_access_names_the_command_for_credentials() -> None:
     """A node's advice names only options, and orch backup run has none of them."""
     snapshot = healthy()
     snapshot.info.troubled_backups.add(id="state", failure={"advice": "give --ssh-key", "code": "PERMISSION_DENIED"})
-    assert "orch backup target URL" in only(snapshot).advice
+    assert "orch backup target set URL" in only(snapshot).advice

@@ -184,7 +184,7 @@ def test_a_paused_update_is_offered_a_rollback_only_after_a_failure() -> None:
     service.update_status.state, service.previous.phase = types.UPDATE_STATE_PAUSED, objects.ROLLOUT_PHASE_SUCCEEDED
     assert only(snapshot).repair == Repair(RepairKind.ROLL_BACK_SERVICE, "web")
     service.update_status.paused_by = "alice"
-    assert (only(snapshot).repair, only(snapshot).command) == (None, "orch service resume web")
+    assert (only(snapshot).repair, only(snapshot).command) == (None, "orch rollout resume web")
 
 
 def test_every_service_in_a_chain_of_dependencies_is_reported() -> None:

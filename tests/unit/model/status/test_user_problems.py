@@ -28,7 +28,7 @@ def test_admins_and_the_user_are_warned_until_there_is_a_newer_certificate() -> 
     cluster = _cluster()
     assert not find_problems(_after(47, cluster))
     assert only(_after(50, cluster)).summary == "has a certificate that expires in 10 minutes"
-    assert "user add shop-ci --team shop --lifetime 1h " in only(_after(50, cluster, "1")).command
+    assert "orch user renew shop-ci --team shop --lifetime 1h " in only(_after(50, cluster, "1")).command
     assert find_problems(_after(50, cluster, "2")) == find_problems(_after(50, cluster, "")) == []
     cluster.users[0].certificates.add(not_after_unix_ms=NOW + 110 * MINUTE, lifetime_ms=60 * MINUTE)
     assert find_problems(_after(50, cluster)) == find_problems(_after(61, cluster)) == []
@@ -37,6 +37,7 @@ def test_admins_and_the_user_are_warned_until_there_is_a_newer_certificate() -> 
 def test_expiry_ends_the_access_but_not_the_problem() -> None:
     cluster = _cluster()
     assert only(_after(61, cluster)).summary == "has a certificate that has expired"
+    assert "orch user create shop-ci --team shop " in only(_after(61, cluster)).command
     assert find_problems(_after(100_000, cluster))
     assert not cluster.users
     assert "shop-ci" not in str(redacted(cluster))

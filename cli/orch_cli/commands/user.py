@@ -1,10 +1,12 @@
-"""``orch cluster user``: adds, lists and removes the users who connect with a certificate."""
+"""``orch user``: creates, renews, lists and removes the users who connect with a certificate."""
 
 from __future__ import annotations
 
 import argparse
 import re
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from orch import Context, UserRole
@@ -14,12 +16,16 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import check_destination, write_context
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_time
+from orch_model.access.teams import stated_name
 from orch_model.nodes import manager_addresses
+from orch_model.status.user_problems import last_certificate
 from orch_proto.objects_pb2 import User
 from orch_rpc.addresses import parse_address
 from orch_rpc.certificates import new_key, new_request
+from orch_support.clock import now_unix_ms
 from orch_support.units import parse_duration_ms
 
+_DEFAULT_ROLE: Final = "deploy"
 _USERS: Final = Listing[User](
     columns=(
         Column("Name", "NAME", lambda user: user.name),
@@ -35,11 +41,13 @@ _USERS: Final = Listing[User](
 )
 
 
-def _configure_add(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "Earlier certificates of the same name stay valid, unless the role or the team differs."
+def _configure_certificate(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
+    if not is_new:
+        parser.epilog = "The user's earlier certificates stay valid, unless you change the role or the team."
+    default_role = _DEFAULT_ROLE if is_new else "unchanged"
     parser.add_argument("name", metavar="NAME", help="user name, as recorded in the audit log")
     parser.add_argument(
-        "--role", choices=("admin", "deploy", "read"), default="deploy", help="role of the user (default: deploy)"
+        "--role", choices=("admin", "deploy", "read"), help=f"role of the user (default: {default_role})"
     )
     parser.add_argument("--team", default="", metavar="TEAM", help="the user's team; required for the role deploy")
     parser.add_argument("--lifetime", default="30d", metavar="DURATION", help="validity period (default: 30d)")
@@ -55,7 +63,29 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def _run_add(arguments: argparse.Namespace) -> int:
+def _role_and_team(users: Sequence[User], arguments: argparse.Namespace, *, is_new: bool) -> tuple[str, str]:
+    """Returns the role and the team for the new certificate.
+
+    Raises:
+        CliError: the user to create exists, or the user to renew does not.
+    """
+    name = arguments.name
+    user = next((each for each in users if each.name == name), None)
+    if is_new:
+        if user is not None and last_certificate(user).not_after_unix_ms > now_unix_ms():
+            advice = f"for another certificate, role or team, run: orch user renew {name}"
+            raise CliError(f"cannot create user {name}", "the user already exists", advice)
+        return arguments.role or _DEFAULT_ROLE, arguments.team
+    if user is None:
+        advice = f"create the user with: orch user create {name}"
+        raise CliError(f"cannot renew user {name}", "no user with this name has a valid certificate", advice)
+    if arguments.team:
+        return arguments.role or _DEFAULT_ROLE, arguments.team
+    role = arguments.role or user.role
+    return role, stated_name(user.team) if role == user.role else ""
+
+
+async def _run_issue(arguments: argparse.Namespace, *, is_new: bool) -> int:
     try:
         lifetime_ms = parse_duration_ms(arguments.lifetime)
     except ValueError as error:
@@ -66,6 +96,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
     key = new_key()
     check_destination(path)
     async with connect(arguments) as cluster:
+        role, team = _role_and_team(await cluster.cluster.users(), arguments, is_new=is_new)
         named = arguments.endpoint or manager_addresses(await cluster.nodes.list())
         endpoints = tuple(str(parse_address(each)) for each in named)
         if not endpoints:
@@ -76,8 +107,8 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         issued = await cluster.cluster.issue_user_certificate(
             new_request(key),
             arguments.name,
-            UserRole(arguments.role),
-            team=arguments.team,
+            UserRole(role),
+            team=team,
             lifetime_ms=lifetime_ms,
         )
     context = replace(
@@ -86,7 +117,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         certificate=issued.certificate_pem.decode(),
         key=key.decode(),
         roots=issued.root_pem.decode(),
-        description=f"{arguments.name} ({arguments.role})",
+        description=f"{arguments.name} ({role})",
         expires_at_unix_ms=issued.not_after_unix_ms,
     )
     warn(*issued.warnings)
@@ -117,6 +148,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
         return await for_each(arguments.names, remove)
 
 
-ADD: Final = CommandHandler(_configure_add, _run_add)
+CREATE: Final = CommandHandler(partial(_configure_certificate, is_new=True), partial(_run_issue, is_new=True))
+RENEW: Final = CommandHandler(partial(_configure_certificate, is_new=False), partial(_run_issue, is_new=False))
 LS: Final = CommandHandler(add_list_options, _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

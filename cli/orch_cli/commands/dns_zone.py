@@ -1,13 +1,14 @@
-"""``orch domain``: the DNS zones in which the cluster answers the CA's challenges."""
+"""``orch dns-zone``: the DNS zones in which the cluster answers the CA's challenges."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any, Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, CliError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.credential_files import read_variables
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
@@ -36,11 +37,11 @@ def _zone(text: str) -> str:
         raise argparse.ArgumentTypeError(str(error)) from error
 
 
-def _configure_dns(parser: argparse.ArgumentParser) -> None:
+def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
     parser.add_argument("zone", metavar="ZONE", type=_zone, help="a domain, which includes all names below it")
     parser.add_argument(
         "--provider",
-        required=True,
+        required=is_new,
         help="a provider of dns-lexicon, such as cloudflare, hetzner or ddns (RFC 2136); "
         "or cname, if CNAMEs lead the challenges into another zone",
     )
@@ -58,16 +59,31 @@ def _configure_dns(parser: argparse.ArgumentParser) -> None:
         help="a resolver that sees the zone as the CA does, if the managers see a private copy (repeatable)",
     )
     parser.epilog = "The providers: https://dns-lexicon.github.io/dns-lexicon/configuration_reference.html"
+    if not is_new:
+        parser.epilog += (
+            ". The credentials are always replaced. The provider and the resolvers stay unless you give them; "
+            '--resolver "" removes all resolvers.'
+        )
 
 
-def _run_dns(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
+def _run_save(arguments: argparse.Namespace, *, is_new: bool) -> Coroutine[Any, Any, int]:
     # Ctrl-C cannot interrupt a read once the event loop runs.
-    return _set_zone(arguments, read_variables(arguments.env_file))
+    return _save(arguments, read_variables(arguments.env_file), is_new=is_new)
 
 
-async def _set_zone(arguments: argparse.Namespace, options: dict[str, str]) -> int:
+async def _save(arguments: argparse.Namespace, options: dict[str, str], *, is_new: bool) -> int:
+    name, provider, resolvers = arguments.zone, arguments.provider, arguments.resolver
     async with connect(arguments) as cluster:
-        await cluster.routes.set_dns_zone(arguments.zone, arguments.provider, options, resolvers=arguments.resolver)
+        existing = next((zone for zone in await cluster.routes.dns_zones() if zone.name == name), None)
+        if is_new and existing is not None:
+            advice = f"change it with: orch dns-zone update {name}"
+            raise CliError(f"cannot create the DNS zone {name}", "it already exists", advice)
+        if not is_new and existing is None:
+            advice = f"create it with: orch dns-zone create {name} --provider PROVIDER"
+            raise CliError(f"cannot update the DNS zone {name}", "there is no such zone", advice)
+        if existing is not None:
+            provider, resolvers = provider or existing.provider, resolvers or existing.resolvers
+        await cluster.routes.set_dns_zone(name, provider, options, resolvers=[each for each in resolvers if each])
     print(f"Names in {arguments.zone} are now validated through DNS.")
     return EXIT_OK
 
@@ -90,6 +106,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-DNS: Final = CommandHandler(_configure_dns, _run_dns)
+CREATE: Final = CommandHandler(partial(_configure_settings, is_new=True), partial(_run_save, is_new=True))
+UPDATE: Final = CommandHandler(partial(_configure_settings, is_new=False), partial(_run_save, is_new=False))
 LS: Final = CommandHandler(add_list_options, _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -1,0 +1,174 @@
+"""``orch rollout`` and ``orch rollback``: pause, resume, promote or undo the rollout of a stack or a service."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import orch
+from orch_cli.commands.service import change_services
+from orch_cli.commands.stack.deploy import add_rollback_options, run_rollback
+from orch_cli.connection import connect, for_each
+from orch_cli.errors import UsageError
+from orch_cli.handler import CommandHandler
+from orch_cli.options.stack_files import add_lookup_options, stack_name
+from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_cli.workloads import find_workload, name_of
+from orch_model.services.canary import awaits_promotion, promotion_refusal
+from orch_model.services.releases import PAUSED, UNFINISHED
+from orch_model.services.revisions import is_waiting
+from orch_proto.objects_pb2 import Service, Stack
+from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
+
+
+def _configure_references(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("references", metavar="STACK|SERVICE", nargs="+", help="name, ID or ID prefix")
+
+
+# ---- pause, resume -----------------------------------------------------------------------------------
+
+
+async def _for_each_service(
+    cluster: orch.Client, references: list[str], verb: str, work: Callable[[Service], Awaitable[None]]
+) -> int:
+    """Runs `work` like `for_each`, for each named service and for the services of a stack that `verb` applies to."""
+    states, condition = (PAUSED, "paused") if verb == "resume" else (UNFINISHED, "in progress")
+
+    async def handle(reference: str) -> None:
+        found = await find_workload(cluster, reference)
+        if isinstance(found, Service):
+            await work(found)
+            return
+        name = name_of(found)
+        services = await cluster.services.list(stack=name)
+        rolling = [each for each in services if each.update_status.state in states and not each.rolls_with_pod]
+        if not rolling:
+            why = f"none of its services has a rollout that is {condition}"
+            advice = f"`orch stack services {name}` shows their state"
+            raise orch.FailedPrecondition(f"cannot {verb} stack {name}", why, advice)
+        for service in rolling:
+            await work(service)
+
+    return await for_each(references, handle)
+
+
+async def _run_pause(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+
+        async def pause(service: Service) -> None:
+            paused = (await cluster.services.pause(service.id)).value
+            name = name_of(paused)
+            print(f"{name}: {paused.update_status.message}; continue with `orch rollout resume {name}`", flush=True)
+
+        return await _for_each_service(cluster, arguments.references, "pause", pause)
+
+
+def _configure_resume(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
+    add_wait_options(parser)
+
+
+async def _run_resume(arguments: argparse.Namespace) -> int:
+    waiter = Waiter(arguments)
+    services: list[Service] = []
+    async with connect(arguments, waiter.on_notice) as cluster:
+
+        async def resume(service: Service) -> None:
+            resumed = (await cluster.services.resume(service.id)).value
+            services.append(resumed)
+            print(f"{name_of(resumed)}: {resumed.update_status.message}", flush=True)
+
+        failed = await _for_each_service(cluster, arguments.references, "resume", resume)
+        rolling_back = all(each.update_status.state == UPDATE_STATE_ROLLBACK_STARTED for each in services)
+        status = await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
+        return failed or status
+
+
+# ---- promote -----------------------------------------------------------------------------------------
+
+
+def _configure_promote(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
+    parser.add_argument("-f", "--force", action="store_true", help="also promote a canary that is failing")
+    add_wait_options(parser)
+
+
+def _canaries(stack: str, services: list[Service], *, force: bool) -> list[Service]:
+    """Returns the services of a stack that have a canary to promote.
+
+    Raises:
+        FailedPrecondition: there are none, or a canary is failing and `force` is not set. Then no canary is promoted.
+    """
+    what = f"cannot promote stack {stack}"
+    failing = next(filter(promotion_refusal, services), None)
+    if failing and not force:
+        advice = (
+            f"roll back with `orch stack rollback {stack}`, or continue with `orch rollout promote --force {stack}`"
+        )
+        raise orch.FailedPrecondition(what, f"{name_of(failing)}: {promotion_refusal(failing)}", advice)
+    main_services = (service for service in services if not service.rolls_with_pod)
+    canaries = [service for service in main_services if awaits_promotion(service) or promotion_refusal(service)]
+    if not canaries:
+        why = "none of its services has a canary that awaits promotion"
+        raise orch.FailedPrecondition(what, why, f"`orch stack services {stack}` shows their state")
+    return canaries
+
+
+async def _run_promote(arguments: argparse.Namespace) -> int:
+    waiter = Waiter(arguments)
+    awaited: list[Service] = []
+    async with connect(arguments, waiter.on_notice) as cluster:
+
+        async def promote(reference: str) -> None:
+            found = await find_workload(cluster, reference)
+            if isinstance(found, Stack):
+                services = await cluster.services.list(stack=name_of(found))
+                canaries = _canaries(name_of(found), services, force=arguments.force)
+                dependants = [service for service in services if is_waiting(service)]
+            else:
+                canaries, dependants = [found], []
+            for service in canaries:
+                promoted = (await cluster.services.promote(service.id, force=arguments.force)).value
+                awaited.append(promoted)
+                print(f"{name_of(promoted)}: canary promoted", flush=True)
+            awaited.extend(dependants)
+
+        failed = await for_each(arguments.references, promote)
+        status = await waiter.wait_for_services(cluster, awaited)
+        return failed or status
+
+
+# ---- undo --------------------------------------------------------------------------------------------
+
+
+def _configure_undo(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "--to, --keep-secrets and --force apply only to a stack."
+    text = "a name, an ID or a stack file (default: the stack file that orch up finds)"
+    parser.add_argument("reference", metavar="STACK|SERVICE|FILE", nargs="?", help=text)
+    add_lookup_options(parser)
+    add_rollback_options(parser)
+
+
+async def _run_undo(arguments: argparse.Namespace) -> int:
+    if arguments.reference == "":  # an unset variable in a script must not select the stack of the current directory
+        raise UsageError("cannot roll back", "the name is empty", "`orch ls` lists the stacks")
+    arguments.stack = stack_name(arguments, arguments.reference or "")
+    if arguments.stack != arguments.reference:  # the name comes from a stack file
+        return await run_rollback(arguments)
+    async with connect(arguments) as cluster:
+        found = await find_workload(cluster, arguments.reference)
+    if isinstance(found, Stack):
+        arguments.stack = name_of(found)
+        return await run_rollback(arguments)
+    if arguments.to or arguments.keep_secrets or arguments.force:
+        why = "--to, --keep-secrets and --force apply only to a stack"
+        raise UsageError(f"cannot roll back service {name_of(found)}", why, "leave them out, or name a stack")
+    arguments.references = [name_of(found)]
+    return await change_services(arguments, rollback=True)
+
+
+PAUSE: Final = CommandHandler(_configure_references, _run_pause)
+RESUME: Final = CommandHandler(_configure_resume, _run_resume)
+PROMOTE: Final = CommandHandler(_configure_promote, _run_promote)
+UNDO: Final = CommandHandler(_configure_undo, _run_undo)

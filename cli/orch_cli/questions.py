@@ -1,0 +1,40 @@
+"""The questions that a command asks before it deletes data or grants privileges, and ``--yes``, which skips them.
+
+``--force`` never answers a question. It only overrides a safety check.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+
+from orch_cli.errors import CliError
+
+
+def add_yes_option(parser: argparse.ArgumentParser, action: str) -> None:
+    """Adds ``--yes``. `action` is what the question is about, such as "deleting volumes"."""
+    parser.add_argument("-y", "--yes", action="store_true", help=f"do not ask before {action}")
+
+
+def ask(question: str, what: str, why: str, flags: str = "--yes") -> bool:
+    """Asks a question on the terminal, and returns whether the answer is yes.
+
+    Args:
+        question: the question, without "[y/N]".
+        what: what fails if there is no terminal, such as "nothing was removed".
+        why: why the command has to ask.
+        flags: the flags that skip the question.
+
+    Raises:
+        CliError: there is no terminal.
+    """
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        raise CliError(what, why, f"there is no terminal to ask for confirmation; to confirm, add {flags}")
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    # The event loop's handler would act on Ctrl-C only after the answer.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        return sys.stdin.readline().strip().lower() in ("y", "yes")
+    finally:
+        signal.signal(signal.SIGINT, handler)
