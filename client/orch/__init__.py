@@ -20,7 +20,7 @@ from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
 from orch._datastore import ExternalDatastore
-from orch._deployments import Deployment, ServiceVersion, StackRemoval, StackStateChange
+from orch._deployments import Deployment, ServiceRevision, StackRemoval, StackStateChange
 from orch._dial_stdio import dial_stdio
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import Images
@@ -146,8 +146,8 @@ __all__ = [
     "Secrets",
     "ServiceConvergence",
     "ServiceProgress",
+    "ServiceRevision",
     "ServiceRoute",
-    "ServiceVersion",
     "Services",
     "Severity",
     "Snapshot",

@@ -58,10 +58,10 @@ class StackStateChange:
     started_at_unix_ms: int
 
 
-class ServiceVersion(enum.Enum):
-    """Which version of a service runs after a deploy that was meant to change it."""
+class ServiceRevision(enum.Enum):
+    """Which revision of a service runs after a deploy that was meant to change it."""
 
-    #: No task of an earlier version is left.
+    #: No task of an earlier revision is left.
     NEW = "new"
     #: Its update has stopped halfway.
     MIXED = "partly new"
@@ -100,17 +100,17 @@ def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: i
     )
 
 
-def service_version(service: Service, running: set[int]) -> ServiceVersion:
-    """Classifies a service by the spec versions of its running tasks."""
+def service_revision(service: Service, running: set[int]) -> ServiceRevision:
+    """Classifies a service by the `spec_version` of its running tasks."""
     is_rolled_back = service.update_status.state in ROLLBACK_STATES
     has_new = service.spec_version in running
     has_old = bool(running - {service.spec_version})
     if is_rolled_back:  # The service's spec is the old one again.
         has_old, has_new = has_new, has_old
     if has_old and has_new:
-        return ServiceVersion.MIXED
+        return ServiceRevision.MIXED
     waits_to_roll_out = is_waiting(service) and service.HasField("previous")
-    return ServiceVersion.OLD if has_old or is_rolled_back or waits_to_roll_out else ServiceVersion.NEW
+    return ServiceRevision.OLD if has_old or is_rolled_back or waits_to_roll_out else ServiceRevision.NEW
 
 
 def latest_deployment(stack: Stack) -> Deployment:

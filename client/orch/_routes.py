@@ -201,7 +201,7 @@ class Routes:
         return await read_requests(self._connection, call, span_ms)
 
     async def traffic(self, service: str = "") -> builtins.list[RouteTraffic]:
-        """Returns the requests of each route on all nodes, in total and by version of the tasks. Redirects have none.
+        """Returns the requests of each route on all nodes, in total and by revision of the tasks. Redirects have none.
 
         The figures are up to one heartbeat period old. The totals start again when another manager becomes the leader.
 

@@ -26,12 +26,12 @@ from orch._convergence.wait import (
 )
 from orch._deployments import (
     Deployment,
-    ServiceVersion,
+    ServiceRevision,
     StackRemoval,
     StackStateChange,
     deployment_of,
     latest_deployment,
-    service_version,
+    service_revision,
 )
 from orch._images.handle import Images
 from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
@@ -237,15 +237,15 @@ class Stacks(Objects[Stack]):
         with rpc_errors(f"compare the releases of stack {name}"):
             return await self._connection.control.DiffStack(request)
 
-    async def service_versions(self, deployment: Deployment) -> dict[str, ServiceVersion]:
-        """Returns which version runs now, for each service that a deploy has created or changed."""
+    async def service_revisions(self, deployment: Deployment) -> dict[str, ServiceRevision]:
+        """Returns which revision runs now, for each service that a deploy has created or changed."""
         changed = {change.id for change in deployment.changes if change.change not in _LEFT_OR_REMOVED}
         running: dict[str, set[int]] = {}
         for task in await Tasks(self._connection).list(brief=True, stack=deployment.id):
             if task.status.state == task.desired_state == TASK_STATE_RUNNING:
                 running.setdefault(task.service_id, set()).add(task.spec_version)
         return {
-            service.spec.annotations.name: service_version(service, running.get(service.id, set()))
+            service.spec.annotations.name: service_revision(service, running.get(service.id, set()))
             for service in await Services(self._connection).list(stack=deployment.id)
             if service.id in changed
         }

@@ -176,7 +176,7 @@ _AUTOSCALE: Final = Group(
 _CANARY: Final = Group(
     "REPLICAS[,traffic=10%][,promote_after=10m]",
     CanaryConfig(replicas=1),
-    Part("replicas", "replicas", COUNT, "how many tasks get the new version first; default: 1"),
+    Part("replicas", "replicas", COUNT, "how many tasks get the new revision first; default: 1"),
     Part(
         "traffic",
         "traffic",

@@ -18,7 +18,7 @@ from orch import OrchError
 from orch_docker.documents import Json
 from orch_gateway.backend import Backend
 from orch_model.services import effects
-from orch_model.services.pods import pod_version
+from orch_model.services.pods import pod_revision
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 
@@ -155,9 +155,9 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
 
 
 def _was_edited(old: Service, new: Service) -> bool:
-    if pod_version(old) != pod_version(new):
+    if pod_revision(old) != pod_revision(new):
         # `docker stack deploy` reads all services first. Its update of one member of a pod also writes the others.
-        return not effects.changes(old.spec, new.spec).keys() <= {"task.pod_version", "update", "rollback"}
+        return not effects.changes(old.spec, new.spec).keys() <= {"task.pod_revision", "update", "rollback"}
     return (old.spec, old.spec_version) != (new.spec, new.spec_version)
 
 

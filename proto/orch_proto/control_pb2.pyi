@@ -911,7 +911,7 @@ class RouteTraffic(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class VersionsEntry(_message.Message):
+    class RevisionsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -935,7 +935,7 @@ class RouteTraffic(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
-    VERSIONS_FIELD_NUMBER: _builtins.int
+    REVISIONS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     host: _builtins.str
     path: _builtins.str
@@ -944,8 +944,8 @@ class RouteTraffic(_message.Message):
         """Includes the requests that reached no task."""
 
     @_builtins.property
-    def versions(self) -> _containers.MessageMap[_builtins.int, Global___Traffic]:
-        """By the spec_version of the tasks. All count from the first request of the latest version."""
+    def revisions(self) -> _containers.MessageMap[_builtins.int, Global___Traffic]:
+        """By the spec_version of the tasks. All count from the first request of the latest revision."""
 
     def __init__(
         self,
@@ -954,11 +954,11 @@ class RouteTraffic(_message.Message):
         host: _builtins.str = ...,
         path: _builtins.str = ...,
         total: Global___Traffic | None = ...,
-        versions: _abc.Mapping[_builtins.int, Global___Traffic] | None = ...,
+        revisions: _abc.Mapping[_builtins.int, Global___Traffic] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "path", b"path", "service_id", b"service_id", "total", b"total", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "path", b"path", "revisions", b"revisions", "service_id", b"service_id", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1473,7 +1473,7 @@ class TaskCounts(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     JOB_SLOTS_FIELD_NUMBER: _builtins.int
     running: _builtins.int
-    """Running tasks on reachable nodes, of any version, including those that are stopping."""
+    """Running tasks on reachable nodes, of any revision, including those that are stopping."""
     up_to_date: _builtins.int
     """Those of `running` that have the current spec and are meant to keep running."""
     stopping: _builtins.int

@@ -627,7 +627,8 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RunBackups(self, request, context):
-        """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+        """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
+        `result`.
         One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

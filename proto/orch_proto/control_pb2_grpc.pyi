@@ -114,7 +114,8 @@ class ControlStub:
     GetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
     ListBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]
     RunBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
-    """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+    """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
+    `result`.
     One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
     """
     CheckBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
@@ -215,7 +216,8 @@ class ControlAsyncStub(ControlStub):
     GetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
     ListBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
     RunBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
-    """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+    """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
+    `result`.
     One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
     """
     CheckBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
@@ -595,7 +597,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.BackupSelection,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
-        """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+        """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
+        `result`.
         One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
         """
 

@@ -542,22 +542,22 @@ class RouteCounts(_message.Message):
     host: _builtins.str
     path: _builtins.str
     spec_version: _builtins.int
-    """0 for all requests of the route. Otherwise those of them that went to tasks of this version."""
+    """0 for all requests of the route. Otherwise those of them that went to tasks of this revision."""
     requests: _builtins.int
     errors: _builtins.int
-    """The requests that got a status of 500 or above. For a version, also the responses that its tasks broke off."""
+    """The requests that got a status of 500 or above. For a revision, also the responses that its tasks broke off."""
     in_flight: _builtins.int
     """The requests that are open now."""
     successes: _builtins.int
-    """For a version: the responses that began with a status below 500."""
+    """For a revision: the responses that began with a status below 500."""
     connection_errors: _builtins.int
-    """For a version: those of the errors that are not a status from a task.
+    """For a revision: those of the errors that are not a status from a task.
     For the route: the clients that left before a task was connected. They are not among the errors.
     """
     unanswered: _builtins.int
-    """For a version: the requests to tasks that hang. They are not among the errors."""
+    """For a revision: the requests to tasks that hang. They are not among the errors."""
     broken_responses: _builtins.int
-    """For a version: those of the connection errors that came after a task had accepted the connection."""
+    """For a revision: those of the connection errors that came after a task had accepted the connection."""
     def __init__(
         self,
         *,
@@ -1383,7 +1383,9 @@ Global___EndpointBatch: _TypeAlias = EndpointBatch  # noqa: Y015
 
 @_typing.final
 class Renumbering(_message.Message):
-    """The new handles of a topic's nodes, sorted by ID and address, and then of its rows, sorted by service, task and network."""
+    """The new handles of a topic's nodes, sorted by ID and address, and then of its rows, sorted by service, task and
+    network.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1914,21 +1916,21 @@ Global___RevisionTargets: _TypeAlias = RevisionTargets  # noqa: Y015
 class CanaryShare(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    STABLE_VERSION_FIELD_NUMBER: _builtins.int
+    STABLE_REVISION_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
-    stable_version: _builtins.int
-    """Tasks of any other version are canaries, even if a later release has replaced that version."""
+    stable_revision: _builtins.int
+    """Tasks of any other revision are canaries, even if a later deploy has replaced that revision."""
     traffic: _builtins.float
     """From 0 to 1."""
     def __init__(
         self,
         *,
-        stable_version: _builtins.int = ...,
+        stable_revision: _builtins.int = ...,
         traffic: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["stable_version", b"stable_version", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stable_revision", b"stable_revision", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

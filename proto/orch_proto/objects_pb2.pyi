@@ -246,7 +246,7 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     CAUSE_OVERDUE: _Cause.ValueType  # 6
     """A task has missed the progress deadline."""
     CAUSE_FAILING_REQUESTS: _Cause.ValueType  # 7
-    """The new version fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
+    """The new revision fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
 
 class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
     """Why a change to a service has failed, or what blocks it."""
@@ -264,7 +264,7 @@ CAUSE_NOT_RESTARTED: Cause.ValueType  # 5
 CAUSE_OVERDUE: Cause.ValueType  # 6
 """A task has missed the progress deadline."""
 CAUSE_FAILING_REQUESTS: Cause.ValueType  # 7
-"""The new version fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
+"""The new revision fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
 Global___Cause: _TypeAlias = Cause  # noqa: Y015
 
 class _CertificateSource:
@@ -1304,7 +1304,7 @@ class Service(_message.Message):
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
-    """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
+    """Increases when a spec change requires new tasks. Each task records the value that it was created from. A rollback
     restores the earlier number, so slots that the update had not reached are left alone.
     """
     revision: _builtins.int
@@ -1540,7 +1540,7 @@ Global___RouteOrPort: _TypeAlias = RouteOrPort  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):
-    """An earlier version of all that a service's tasks need in order to serve."""
+    """An earlier state of all that a service's tasks need in order to serve."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1678,7 +1678,7 @@ class FailingRoute(_message.Message):
     protocol: _types_pb2.RouteProtocol.ValueType
     @_builtins.property
     def spec_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The versions of the tasks that have failed requests: at most two."""
+        """The `spec_version` values of the tasks that have failed requests: at most two."""
 
     def __init__(
         self,
@@ -1902,7 +1902,7 @@ class Task(_message.Message):
     replaces: _builtins.str
     """The ID of the replaced task, if the agent created this task while it could not reach a leader."""
     limits_version: _builtins.int
-    """The service version whose resource limits the running container should have, or 0 for its initial limits.
+    """The `spec_version` whose resource limits the running container should have, or 0 for its initial limits.
     For a standalone container, it counts the changes of its limits and networks instead.
     """
     running_since_unix_ms: _builtins.int
@@ -2101,7 +2101,9 @@ Global___RolloutEvaluation: _TypeAlias = RolloutEvaluation  # noqa: Y015
 
 @_typing.final
 class RequestFigures(_message.Message):
-    """The requests to routes that have failed a new version, and those of the stable version that they were compared with."""
+    """The requests to routes that have failed a new revision, and those of the stable revision that they were compared
+    with.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2667,7 +2669,9 @@ class VolumeCopy(_message.Message):
 
     @_builtins.property
     def conversion_failure(self) -> _backups_pb2.LastingFailure:
-        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again automatically."""
+        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again
+        automatically.
+        """
 
     def __init__(
         self,

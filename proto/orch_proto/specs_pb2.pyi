@@ -728,13 +728,13 @@ class TaskSpec(_message.Message):
     LOG_DRIVER_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
     FORCE_UPDATE_FIELD_NUMBER: _builtins.int
-    POD_VERSION_FIELD_NUMBER: _builtins.int
+    POD_REVISION_FIELD_NUMBER: _builtins.int
     IMAGE_PLATFORMS_FIELD_NUMBER: _builtins.int
     DISCONNECT_GRACE_MS_FIELD_NUMBER: _builtins.int
     STANDALONE_FIELD_NUMBER: _builtins.int
     force_update: _builtins.int
     """Increment to replace all tasks."""
-    pod_version: _builtins.int
+    pod_revision: _builtins.int
     """In a pod, the templates with the same number run together. The manager sets it, and ignores a client's value."""
     disconnect_grace_ms: _builtins.int
     """How long a node may be disconnected before its tasks are replaced. 0 replaces them as soon as it is DOWN."""
@@ -774,14 +774,14 @@ class TaskSpec(_message.Message):
         log_driver: _types_pb2.LogDriver | None = ...,
         networks: _abc.Iterable[_types_pb2.NetworkAttachmentConfig] | None = ...,
         force_update: _builtins.int = ...,
-        pod_version: _builtins.int = ...,
+        pod_revision: _builtins.int = ...,
         image_platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
         disconnect_grace_ms: _builtins.int = ...,
         standalone: Global___StandaloneConfig | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "image_platforms", b"image_platforms", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "pod_version", b"pod_version", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "image_platforms", b"image_platforms", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "pod_revision", b"pod_revision", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

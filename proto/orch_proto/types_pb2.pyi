@@ -372,7 +372,7 @@ class _CanaryStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CanarySta
     """The update goes no further than its canaries, which do not run yet."""
     CANARY_STAGE_WAITING: _CanaryStage.ValueType  # 2
     CANARY_STAGE_WITHDRAWN: _CanaryStage.ValueType  # 3
-    """The service is returning to the version before its canaries, which get no more requests."""
+    """The service is returning to the revision before its canaries, which get no more requests."""
     CANARY_STAGE_FORCED: _CanaryStage.ValueType  # 4
     """Failing canaries were promoted by force. Requests no longer fail this update."""
 
@@ -383,7 +383,7 @@ CANARY_STAGE_STARTING: CanaryStage.ValueType  # 1
 """The update goes no further than its canaries, which do not run yet."""
 CANARY_STAGE_WAITING: CanaryStage.ValueType  # 2
 CANARY_STAGE_WITHDRAWN: CanaryStage.ValueType  # 3
-"""The service is returning to the version before its canaries, which get no more requests."""
+"""The service is returning to the revision before its canaries, which get no more requests."""
 CANARY_STAGE_FORCED: CanaryStage.ValueType  # 4
 """Failing canaries were promoted by force. Requests no longer fail this update."""
 Global___CanaryStage: _TypeAlias = CanaryStage  # noqa: Y015

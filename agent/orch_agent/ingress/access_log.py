@@ -74,7 +74,7 @@ class AccessLog:
             **{name: fields[name] for name in ("client", "method", "host", "path")},
             **{name: int(fields[name]) for name in ("status", "bytes", "duration_ms")},
             "service": "" if service is None else service.name,
-            "version": server.spec_version if server else 0,
+            "revision": server.spec_version if server else 0,
             "task": server.task_id if server else "",
         }
         return json.dumps(record) + "\n"

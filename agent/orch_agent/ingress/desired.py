@@ -55,8 +55,8 @@ class ServerKey(NamedTuple):
     @classmethod
     def parse(cls, name: str) -> ServerKey:
         """Reads a name. Raises ValueError if it is not that of a server."""
-        service_id, task_id, version, port = name.removesuffix(_H2C_SUFFIX).split(".")
-        return cls(service_id, task_id, int(version), int(port), name.endswith(_H2C_SUFFIX))
+        service_id, task_id, spec_version, port = name.removesuffix(_H2C_SUFFIX).split(".")
+        return cls(service_id, task_id, int(spec_version), int(port), name.endswith(_H2C_SUFFIX))
 
 
 def valid_routes(service: dispatcher.ServiceEndpoints) -> dict[RouteKey, Route]:
@@ -98,8 +98,8 @@ def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare |
     usable = [endpoint for endpoint in endpoints if not endpoint.is_silent] or endpoints
     if canary is None:
         return {each.task_id: 1 for each in usable}
-    new = [each.task_id for each in usable if each.spec_version != canary.stable_version]
-    old = [each.task_id for each in usable if each.spec_version == canary.stable_version]
+    new = [each.task_id for each in usable if each.spec_version != canary.stable_revision]
+    old = [each.task_id for each in usable if each.spec_version == canary.stable_revision]
     if not new or not old:
         return dict.fromkeys(new + old, 1)
     if not 0 < canary.traffic < 1:

@@ -35,7 +35,7 @@ class HangDetector:
         self._silences: dict[tuple[RouteKey, ServerKey], _Silence] = {}
 
     def unanswered(self, samples: Sequence[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
-        """Takes a sample of every server, and returns the newly unanswered requests by route and version."""
+        """Takes a sample of every server, and returns the newly unanswered requests by route and revision."""
         found: Counter[tuple[RouteKey, int]] = Counter()
         before, self._silences = self._silences, {}
         unconnected = {each.route for each in samples if _fails_to_connect(each)}

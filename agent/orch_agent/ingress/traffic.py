@@ -1,4 +1,4 @@
-"""Counts the requests of each route and version, for Prometheus, the leader and the history of usage.
+"""Counts the requests of each route and revision, for Prometheus, the leader and the history of usage.
 
 HAProxy deletes a server's counters with the server, and cannot reset a backend's. So the agent adds up their increases.
 """
@@ -28,6 +28,8 @@ from orch_support.units import MAX_UINT32
 
 _CODES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx", "other")
 _LABELS: Final = ("stack", "service", "host", "path")
+#: Users' dashboards query this label, and the metrics `orch_route_version_*`, so both keep their names.
+_REVISION_LABEL: Final = "version"
 _BUCKET_LABELS: Final = tuple(str(bound_ms / 1000).replace("inf", "+Inf") for bound_ms in RESPONSE_BOUNDS_MS)
 #: How long a busy HAProxy may hold up the history of usage. Late counts go into the next step.
 _HISTORY_WAIT_S: Final = 0.5
@@ -35,7 +37,7 @@ _HISTORY_WAIT_S: Final = 0.5
 
 @dataclass(slots=True)
 class _Series:
-    """The requests of a route, or those of them that went to the tasks of one version."""
+    """The requests of a route, or those of them that went to the tasks of one revision."""
 
     #: The sums of HAProxy's counters.
     sums: Counter[str] = field(default_factory=Counter)
@@ -63,7 +65,7 @@ class TrafficCounter:
     def __init__(self, ingress: Ingress, assigned: Callable[[], AssignedObjects]) -> None:
         self._ingress = ingress
         self._assigned = assigned
-        #: By route and version. Version 0 is the route as a whole.
+        #: By route and revision. Revision 0 is the route as a whole.
         self._series: dict[tuple[RouteKey, int], _Series] = {}
         self._reported_at_s = time.monotonic()
         self._hangs = HangDetector()
@@ -90,12 +92,12 @@ class TrafficCounter:
         report = TrafficReport(period_ms=round((now_s - self._reported_at_s) * 1000))
         self._reported_at_s = now_s
         # Whole routes come first, because they keep their services awake.
-        for (route, version), series in sorted(self._series.items(), key=lambda item: item[0][1]):
+        for (route, revision), series in sorted(self._series.items(), key=lambda item: item[0][1]):
             requests = series.requests - series.reported_requests
             errors = series.errors - series.reported_errors
             has_traffic = requests or errors or series.in_flight or series.results.total()
             if has_traffic and len(report.counts) < defaults.TRAFFIC_REPORT_ITEMS:
-                counts = RouteCounts(**route._asdict(), spec_version=version, in_flight=series.in_flight)
+                counts = RouteCounts(**route._asdict(), spec_version=revision, in_flight=series.in_flight)
                 counts.requests = min(requests, MAX_UINT32)
                 counts.errors = min(errors, MAX_UINT32)
                 counts.successes = min(series.results["successes"], MAX_UINT32)
@@ -132,8 +134,8 @@ class TrafficCounter:
         services = self._assigned().services
         return _families(
             [
-                ((service.stack_name, service.name, route.host, route.path or "/"), version, series)
-                for (route, version), series in self._series.items()
+                ((service.stack_name, service.name, route.host, route.path or "/"), revision, series)
+                for (route, revision), series in self._series.items()
                 if (service := services.get(route.service_id)) is not None
             ]
         )
@@ -153,11 +155,11 @@ class TrafficCounter:
             for service_id in {route.service_id for route, _ in self._series} & services.keys()
             for route in services[service_id].routes
         }
-        oldest_s = started_s - defaults.VERSION_METRICS_KEPT_MS / 1000
-        for (route, version), series in list(self._series.items()):
-            is_old_version = version and series.sampled_at_s < oldest_s
-            if route not in routes or is_old_version:
-                del self._series[route, version]
+        oldest_s = started_s - defaults.REVISION_METRICS_KEPT_MS / 1000
+        for (route, revision), series in list(self._series.items()):
+            is_old_revision = revision and series.sampled_at_s < oldest_s
+            if route not in routes or is_old_revision:
+                del self._series[route, revision]
 
     async def _sample(self) -> None:
         samples = await self._ingress.samples()
@@ -214,16 +216,16 @@ def _left_unconnected(increase: Counter[str]) -> int:
 
 def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterator[Metric]:
     by_code = [*_LABELS, "code"]
-    by_version = [*_LABELS, "version"]
+    by_revision = [*_LABELS, _REVISION_LABEL]
     requests = CounterMetricFamily("orch_route_requests", "Finished requests by class of status", labels=by_code)
     in_flight = GaugeMetricFamily("orch_route_requests_in_flight", "Open and held requests", labels=_LABELS)
-    sent = CounterMetricFamily("orch_route_version_requests", "Requests sent to a version's tasks", labels=by_version)
-    failed = CounterMetricFamily("orch_route_version_errors", "Requests that those tasks failed", labels=by_version)
+    sent = CounterMetricFamily("orch_route_version_requests", "Requests sent to a revision's tasks", labels=by_revision)
+    failed = CounterMetricFamily("orch_route_version_errors", "Requests that those tasks failed", labels=by_revision)
     times = HistogramMetricFamily("orch_route_response_seconds", "Time until a task's response begins", labels=_LABELS)
-    for labels, version, series in all_series:
-        if version:
-            sent.add_metric([*labels, str(version)], series.requests)
-            failed.add_metric([*labels, str(version)], series.errors)
+    for labels, revision, series in all_series:
+        if revision:
+            sent.add_metric([*labels, str(revision)], series.requests)
+            failed.add_metric([*labels, str(revision)], series.errors)
         else:
             in_flight.add_metric(labels, series.in_flight)
             for code in _CODES:

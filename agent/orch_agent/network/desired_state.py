@@ -233,7 +233,7 @@ def published_ports(
     )
     if ingress is None:
         return []
-    versions = {endpoint.spec_version for endpoint in ingress.endpoints}
+    revisions = {endpoint.spec_version for endpoint in ingress.endpoints}
 
     @cache  # most ports of a service lead to the same tasks
     def nearest(answering: frozenset[int], *, spans: bool) -> list[dispatcher.TaskEndpoint]:
@@ -244,8 +244,10 @@ def published_ports(
         if port.protocol not in PROTOCOLS or not port.published_port:
             continue
         host_mode = port.mode == types.PUBLISH_MODE_HOST
-        targets = {version: target_port(service, version, port_name(port), port.target_port) for version in versions}
-        answering = frozenset(version for version in versions if targets[version])
+        targets = {
+            revision: target_port(service, revision, port_name(port), port.target_port) for revision in revisions
+        }
+        answering = frozenset(revision for revision in revisions if targets[revision])
         endpoints = nearest(answering, spans=ingress.network_id in spanning and not host_mode)
         if host_mode and not endpoints:
             continue
@@ -274,10 +276,10 @@ def published_ports(
     return ports
 
 
-def target_port(service: dispatcher.ServiceEndpoints, version: int, route_or_port: str, usual: int) -> int:
-    """Returns the port at which the tasks of a version answer a route or published port, or 0 if they cannot."""
-    if version in service.targets:
-        return service.targets[version].ports.get(route_or_port, usual)
+def target_port(service: dispatcher.ServiceEndpoints, revision: int, route_or_port: str, usual: int) -> int:
+    """Returns the port at which the tasks of a revision answer a route or published port, or 0 if they cannot."""
+    if revision in service.targets:
+        return service.targets[revision].ports.get(route_or_port, usual)
     return usual
 
 

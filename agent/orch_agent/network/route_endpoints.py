@@ -36,8 +36,8 @@ def route_endpoints(
     """Returns the reachable tasks of a routed service. `spanning` holds the networks that extend to other nodes."""
 
     @cache
-    def ports(version: int) -> frozenset[int]:
-        return frozenset(target_port(service, version, route_name(route), route.port) for route in service.routes)
+    def ports(revision: int) -> frozenset[int]:
+        return frozenset(target_port(service, revision, route_name(route), route.port) for route in service.routes)
 
     return [
         RouteEndpoint(

@@ -8,7 +8,7 @@ from orch_images.model import HistoryEntry, ImageConfig
 from orch_images.step_cache import CachedStep
 
 #: The comment of each history entry. Entries for steps append their cache key.
-#: This is a stored format: `steps_from_history` reads it from images that earlier releases have pushed.
+#: This is a stored format: `steps_from_history` reads it from images that earlier versions of orch have pushed.
 COMMENT = "orch image build"
 KEY_CHARACTERS = 64
 

@@ -59,13 +59,13 @@ def _images(release: StackRelease) -> list[str]:
     return sorted({spec.task.container.image.partition("@")[0] for spec in release.spec.services})
 
 
-def mixed_stack_lines(deployment: orch.Deployment, versions: Mapping[str, orch.ServiceVersion]) -> list[str]:
+def mixed_stack_lines(deployment: orch.Deployment, revisions: Mapping[str, orch.ServiceRevision]) -> list[str]:
     """Returns which services are new and which are old after a deploy that has failed."""
     lines = []
-    for version in orch.ServiceVersion:
-        names = [name.removeprefix(f"{deployment.name}_") for name in sorted(versions) if versions[name] is version]
+    for revision in orch.ServiceRevision:
+        names = [name.removeprefix(f"{deployment.name}_") for name in sorted(revisions) if revisions[name] is revision]
         if names:
-            lines.append(f"{version.value.capitalize()}: {', '.join(names)}")
+            lines.append(f"{revision.value.capitalize()}: {', '.join(names)}")
     return lines
 
 

@@ -10,7 +10,7 @@ from orch_cli.output.listing import table_lines
 from orch_model.request_limits.kinds import as_duration
 from orch_model.services.canary import promotion_refusal
 from orch_model.services.modes import routes_to_tasks
-from orch_model.services.releases import compared_versions
+from orch_model.services.releases import compared_revisions
 from orch_proto import defaults
 from orch_proto.defaults import HTTP_PORT, HTTPS_PORT
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, Service
@@ -67,18 +67,18 @@ def explain_routes(report: orch.RouteReport) -> int:
 
 
 async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
-    """Returns the requests and errors of a service's canary beside those of its stable version, and its schedule."""
+    """Returns the requests and errors of a service's canary beside those of its stable revision, and its schedule."""
     if not service.spec.endpoint.routes:
         return _promotion_lines(service)
     routes = await cluster.routes.traffic(service.id)
     rows = []
-    for name, version in zip(("canary", "stable"), compared_versions(service), strict=True):
-        counts = [route.versions[version] for route in routes if version in route.versions]
+    for name, revision in zip(("canary", "stable"), compared_revisions(service), strict=True):
+        counts = [route.revisions[revision] for route in routes if revision in route.revisions]
         requests = sum(each.requests for each in counts)
         errors = sum(each.errors for each in counts)
         rate = sum(each.requests_per_second for each in counts)
         rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
-    return [*table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows), *_promotion_lines(service)]
+    return [*table_lines(["REVISION", "REQUESTS", "PER SECOND", "ERRORS"], rows), *_promotion_lines(service)]
 
 
 def _promotion_lines(service: Service) -> list[str]:

@@ -125,7 +125,7 @@ class Containers:
         """
         found = await Services(self._connection).get(service)
         if has_fallback(found):
-            what = f"the container is like the new version of {found.spec.annotations.name}, which is not stable yet"
+            what = f"the container is like the new revision of {found.spec.annotations.name}, which is not stable yet"
             self._connection.on_notice(Notice(what, advice=_release_advice(found), is_warning=True))
         spec = spec_like(found, overrides or container_spec(found.spec.task.container.image, command))
         suffix = random_name("-run")
@@ -268,5 +268,5 @@ def _release_advice(service: Service) -> str:
     """Only a release that has failed is worth undoing for the sake of a container."""
     name = service.spec.annotations.name
     if service.rollout_phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
-        return f"for the stable version, first run: orch service rollback {name}"
+        return f"for the stable revision, first run: orch service rollback {name}"
     return f"to see how far its release has come, run: orch explain {name}"

@@ -328,7 +328,7 @@ def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bo
     if service.update_status.state == UpdateState.UPDATE_STATE_UPDATING and not has_canary(service):
         # An old task without a node is no obstacle to the rollout that will replace it.
         awaited = replicas.current
-        # Nor does the rollout wait for the replicas that would have no node under the earlier version either.
+        # Nor does the rollout wait for the replicas that would have no node under the earlier revision either.
         tolerated = service.update_status.unplaced_before
     missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
     return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired
@@ -350,7 +350,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     if not waiting:
         return "", ""
     slots = {slot_of(task) for task in waiting}
-    # Failures of earlier versions are irrelevant.
+    # Failures of earlier revisions are irrelevant.
     failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
     # A task that went with its node does not explain why its replacement has none.
     is_old_news = failed is not None and failed.status.reason in _LOSSES and any(map(is_unplaced, waiting))

@@ -46,7 +46,7 @@ class ServiceProgress:
     name: str
     #: The desired number of tasks.
     desired: int
-    #: The number of running tasks on reachable nodes, including those of older versions and those that are stopping.
+    #: The number of running tasks on reachable nodes, including those of older revisions and those that are stopping.
     running: int
     #: The number of consecutive failures that preceded the current tasks.
     restarts: int

@@ -29,7 +29,7 @@ def clamped(config: AutoscaleConfig, replicas: int) -> int:
 
 
 def set_autoscaled(service: Service, replicas: int, reason: str) -> None:
-    """Changes the count of an editable service, and records why. It makes no new version."""
+    """Changes the count of an editable service, and records why. It makes no new revision."""
     if replicas != service.spec.mode.replicated.replicas:
         service.spec.mode.replicated.replicas = replicas
         service.autoscale.changes += 1

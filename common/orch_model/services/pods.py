@@ -29,18 +29,18 @@ def sidecar_target(task: TaskSpec) -> str:
 
 
 def keeps_sidecar_target(service: Service) -> bool:
-    """Returns whether the previous version of a service has the same target, so that it can replace this one."""
+    """Returns whether the previous revision of a service has the same target, so that it can replace this one."""
     return sidecar_target(service.spec.task) == sidecar_target(service.previous.spec.task)
 
 
-def pod_version(revision: Service | Revision) -> int:
+def pod_revision(revision: Service | Revision) -> int:
     """Returns the number that a revision shares with those of the other members that run beside it."""
-    return revision.spec.task.pod_version
+    return revision.spec.task.pod_revision
 
 
 def is_pod_release(service: Service) -> bool:
     """Returns whether the latest revision of a service has come with one for each member of its pod."""
-    return service.HasField("previous") and pod_version(service) != pod_version(service.previous)
+    return service.HasField("previous") and pod_revision(service) != pod_revision(service.previous)
 
 
 def target_chain(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:
@@ -63,7 +63,7 @@ def replacement_reason(task: Task) -> str:
     """Returns why a sidecar has asked for the pod of this main task to be replaced, or an empty string."""
     if not task.replaced_for:
         return ""
-    return f"{task.replaced_for}, which is in its pod, needs a new version or another node"
+    return f"{task.replaced_for}, which is in its pod, needs a new revision or another node"
 
 
 def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:

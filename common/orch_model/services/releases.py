@@ -65,13 +65,13 @@ def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
     return (service.spec, service.previous.spec) if is_unfinished and service.HasField("previous") else (service.spec,)
 
 
-def compared_versions(service: Service) -> tuple[int, int]:
-    """Returns the numbers of the new and of the stable version, as tasks and reports of requests have them."""
+def compared_revisions(service: Service) -> tuple[int, int]:
+    """Returns the numbers of the new and of the stable revision, as tasks and reports of requests have them."""
     return service.spec_version, service.previous.spec_version
 
 
 def has_new_revision(service: Service) -> bool:
-    """Returns whether an unfinished update tries a new version in place of one that has run."""
+    """Returns whether an unfinished update tries a new revision in place of one that has run."""
     is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
     return is_updating and has_fallback(service) and not service.pending_delete
 
@@ -89,7 +89,7 @@ def endpoint_mode(service: Service) -> EndpointMode.ValueType:
 
 
 def fails_requests(service: Service) -> bool:
-    """Returns whether the leader has failed the current version for its answers to requests."""
+    """Returns whether the leader has failed the current revision for its answers to requests."""
     return service.evaluation.cause == CAUSE_FAILING_REQUESTS
 
 
@@ -99,8 +99,8 @@ def request_failure(service: Service) -> str:
         return ""
     figures = service.evaluation.figures
     return (
-        f"the new version failed {figures.errors} of {figures.requests} requests, "
-        f"and the stable version {figures.stable_errors} of {figures.stable_requests}"
+        f"the new revision failed {figures.errors} of {figures.requests} requests, "
+        f"and the stable revision {figures.stable_errors} of {figures.stable_requests}"
     )
 
 

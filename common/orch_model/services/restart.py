@@ -51,7 +51,7 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
 
     Args:
         history: all known tasks of the slot.
-        spec_version: the version whose tasks count. A new version resets the count.
+        spec_version: the revision whose tasks count. A new revision resets the count.
         window_ms: the length of the window, or 0 for no limit.
         now_ms: the end of the window.
     """

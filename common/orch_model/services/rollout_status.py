@@ -170,7 +170,7 @@ def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutSta
     has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
     was_good = has_worked or service.rollout_phase == objects.ROLLOUT_PHASE_CANARY
     if was_good and worst.cause != objects.CAUSE_RESTARTING:
-        # Waking, autoscaling and drains start tasks too, but cast no doubt on the version.
+        # Waking, autoscaling and drains start tasks too, but cast no doubt on the revision.
         return RolloutStatus(service.rollout_phase, review_at_ms=review_at_ms)
     return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
 
@@ -236,7 +236,7 @@ def _is_up(task: Task) -> bool:
 
 
 def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
-    """Returns the number of slots in which the current version works, and the others that it has reached."""
+    """Returns the number of slots in which the current revision works, and the others that it has reached."""
     service = inputs.service
     by_slot: defaultdict[Slot, list[Task]] = defaultdict(list)
     for task in inputs.tasks:

@@ -18,7 +18,7 @@ from orch_proto.types_pb2 import (
 
 
 def is_current(task: Task, service: Service) -> bool:
-    """Returns whether a task was created from the current version of its service's spec."""
+    """Returns whether a task was created from the current revision of its service's spec."""
     return task.spec_version == service.spec_version
 
 

@@ -285,10 +285,10 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     should_roll_back = has_failed and is_update and can_roll_back(service)
     # After a failure, resuming would spread it, so that command moves into the advice.
     if should_roll_back:
-        advice = f"Roll back, or deploy a corrected version. `{command}` continues despite the failure."
+        advice = f"Roll back, or deploy a corrected revision. `{command}` continues despite the failure."
         command = f"orch service rollback {_name(service)}"
     elif caused_by:
-        advice = f"Deploy a corrected version. `{command}` continues despite the failure."
+        advice = f"Deploy a corrected revision. `{command}` continues despite the failure."
         command = ""
     return Finding(
         "update",
@@ -308,7 +308,7 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
     stack = snapshot.stack_name(service)
     return Finding(
         "dependency",
-        "has a new version that will not start",
+        "has a new revision that will not start",
         f"it {service.wait.message}",
         "Roll back the rest of the release, or deploy a corrected one.",
         f"orch stack rollback {stack}" if stack else "",
@@ -319,13 +319,13 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
 
 
 def failing_requests(service: Service) -> Finding:
-    """Describes a new version that has failed for its answers, and has not been rolled back."""
+    """Describes a new revision that has failed for its answers, and has not been rolled back."""
     stack = service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
     return Finding(
         "update",
-        "has a canary that fails requests" if has_canary(service) else "has a new version that fails requests",
+        "has a canary that fails requests" if has_canary(service) else "has a new revision that fails requests",
         request_failure(service),
-        "Roll back, or deploy a corrected version.",
+        "Roll back, or deploy a corrected revision.",
         f"orch stack rollback {stack}"
         if service.evaluation.old_service_id
         else f"orch service rollback {_name(service)}",
@@ -349,10 +349,10 @@ def unless_it_undoes_a_rollback(snapshot: Snapshot, service: Service, finding: F
 
 
 def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Finding:
-    """Describes an automatic rollback. `failed` is a task of the abandoned version."""
-    cause = request_failure(service) or "the new version did not come up"
+    """Describes an automatic rollback. `failed` is a task of the abandoned revision."""
+    cause = request_failure(service) or "the new revision did not come up"
     if service.rolls_with_pod and not failed and not request_failure(service):
-        cause = f"the new version of its pod with {sidecar_target(service.spec.task)} failed"
+        cause = f"the new revision of its pod with {sidecar_target(service.spec.task)} failed"
     if failed:
         cause += f": {failure(snapshot, service, failed, 1).cause}"
     elif unmet := unmet_reason(constraints_of(service.previous.spec.task), snapshot.nodes.values()):
@@ -361,7 +361,7 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
         "update",
         "was rolled back",
         cause,
-        "The previous version is back. Deploy a corrected one.",
+        "The previous revision is back. Deploy a corrected one.",
         severity=Severity.WARNING,
         task=failed,
         since_unix_ms=service.update_status.started_at_unix_ms,

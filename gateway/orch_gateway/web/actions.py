@@ -90,7 +90,7 @@ async def _promote_canary(call: Call, target: Target, *, force: bool) -> Proposa
         plan.warnings.append(refusal)
     # Too few requests, or too few errors, do not fail a rollout. The user must still know of them.
     for route in await call.client.routes.traffic(service.id):
-        canary = route.versions.get(service.spec_version)
+        canary = route.revisions.get(service.spec_version)
         if canary is not None and canary.errors:
             share = f"{canary.errors} of {counted(canary.requests, 'request')}"
             plan.warnings.append(f"the canary has failed {share} to {route.host}{route.path}")

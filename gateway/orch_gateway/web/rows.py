@@ -145,7 +145,7 @@ def _affected_services_and_tasks(old: Snapshot, new: Snapshot) -> tuple[set[str]
     tasks: set[str] = set()
     for service_id in _changed(old.groups, new.groups):
         tasks |= _changed(old.groups.get(service_id, {}), new.groups.get(service_id, {}))
-    # A task's row also says whether its node is down, and whether its service has a newer version.
+    # A task's row also says whether its node is down, and whether its service has a newer revision.
     if flipped := old.down.keys() ^ new.down.keys():
         tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
     for service_id in services:

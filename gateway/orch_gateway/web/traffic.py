@@ -22,22 +22,22 @@ def _counts(traffic: Traffic) -> Json:
     return {"requests": traffic.requests, "errors": traffic.errors, **rates}
 
 
-def _versions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
-    """Returns the versions that have requests now or tasks that run, newest first."""
+def _revisions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
+    """Returns the revisions that have requests now or tasks that run, newest first."""
     service = snapshot.services[route.service_id]
     tasks = snapshot.tasks_by_service[route.service_id]
     tags = {task.spec_version: image_tag(task.spec.container.image) for task in tasks}
-    if len(set(tags.values())) == 1:  # they would not tell the versions apart
+    if len(set(tags.values())) == 1:  # they would not tell the revisions apart
         tags.clear()
     live = {task.spec_version for task in tasks if is_on_node(task)}
-    newest = "canary" if has_canary(service) else "current"
+    roles = {service.spec_version: "canary" if has_canary(service) else "current"}
     return [
         {
             "number": number,
-            "name": f"{newest if number == service.spec_version else 'earlier'} version {tags.get(number, '')}".strip(),
+            "name": f"{roles.get(number, 'earlier')} revision {tags.get(number, '')}".strip(),
             **_counts(traffic),
         }
-        for number, traffic in sorted(route.versions.items(), reverse=True)
+        for number, traffic in sorted(route.revisions.items(), reverse=True)
         if number in live or traffic.requests_per_second
     ]
 
@@ -47,7 +47,7 @@ async def _read(feed: Feed, object_id: str, _span_ms: int, _wait_ms: int) -> Jso
     snapshot = await feed.wait_loaded()
     services = {key for key, each in snapshot.services.items() if object_id in (key, each.stack_id)}
     routes = {each.host + each.path: each for each in found if each.service_id in services}
-    rows = {name: _counts(each.total) | {"versions": _versions(snapshot, each)} for name, each in routes.items()}
+    rows = {name: _counts(each.total) | {"revisions": _revisions(snapshot, each)} for name, each in routes.items()}
     return {"routes": rows}
 
 

@@ -107,7 +107,7 @@ def completed_spec(
         OrchError: a reference cannot be resolved, or a hidden password cannot be restored.
     """
     spec = copy_spec(desired)
-    spec.task.pod_version = current.spec.task.pod_version if current else 0
+    spec.task.pod_revision = current.spec.task.pod_revision if current else 0
     container = spec.task.container
     if not spec.mode.WhichOneof("mode"):
         spec.mode.replicated.replicas = defaults.REPLICAS
@@ -203,7 +203,7 @@ def admit_services(
 
 
 def _check_restored_constraints(reader: StoreReader, current: Service, restored: ServiceSpec, what: str) -> None:
-    """Refuses to stop a service for a version that no node may run. A rollback has nothing to fall back on."""
+    """Refuses to stop a service for a revision that no node may run. A rollback has nothing to fall back on."""
     constraints = constraints_of(restored.task)
     if constraints == constraints_of(current.spec.task):
         return
@@ -266,7 +266,7 @@ def _release_warnings(writes: Sequence[ServiceWrite], models: Sequence[Service |
     """Warns of a one-off command with an unproven revision, and of rollouts that let two tasks share their files."""
     for write, model in zip(writes, models, strict=True):
         if write.current is None and model is not None and has_fallback(model):
-            yield f"this uses the latest version of {model.spec.annotations.name}, whose release has not succeeded yet"
+            yield f"this uses the latest revision of {model.spec.annotations.name}, whose release has not succeeded yet"
         volume = _overlapping_volume(write.spec)
         if volume and not (write.current and _overlapping_volume(write.current.spec)):
             yield (

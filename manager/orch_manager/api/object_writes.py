@@ -33,7 +33,7 @@ from orch_manager.clock import Clock
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.releases.dependencies import start_waiting
-from orch_manager.releases.pod_versions import join_pod
+from orch_manager.releases.pod_revisions import join_pod
 from orch_manager.state.containers import remove_container
 from orch_manager.state.owners import owner_of, owner_of_new
 from orch_manager.state.queries import name_of, should_be_manager

@@ -44,7 +44,7 @@ from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.releases.pauses import with_update_paused, with_update_running
-from orch_manager.releases.pod_versions import Member, rollbacks_of_mates
+from orch_manager.releases.pod_revisions import Member, rollbacks_of_mates
 from orch_manager.releases.pods import steered_service
 from orch_manager.releases.promotion import with_requested_promotion
 from orch_manager.state.image_platforms import with_platforms_of

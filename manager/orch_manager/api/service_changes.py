@@ -16,7 +16,7 @@ from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.kept_access_rules import keep_access_rules, kept_access_rule_warnings
-from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
+from orch_manager.releases.pod_revisions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.pods import added_sidecars, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
 from orch_manager.state.containers import update_tasks
@@ -70,7 +70,7 @@ def write_spec(
         members = [Member(spec, service), *rollbacks_of_mates(transaction, service, what)]
     else:
         spec = copy_spec(respelled(spec, service))
-        spec.task.pod_version = service.spec.task.pod_version  # another member may have changed during the request
+        spec.task.pod_revision = service.spec.task.pod_revision  # another member may have changed during the request
         members = [Member(spec, service)]
     about_access: list[str] = []
     for new, current in members:
@@ -78,7 +78,7 @@ def write_spec(
             about_access += _keep_access_rules(transaction, current or service, new)
             _check_references_exist(transaction, service, new, what)
         check_not_removed(transaction, new, current or service, what)
-    # A sidecar that came with the pod's abandoned release has no version to return to.
+    # A sidecar that came with the pod's abandoned release has no revision to return to.
     given_up = added_sidecars(transaction, service) if rollback and is_pod_release(service) else []
     context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
     warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
@@ -119,7 +119,7 @@ def _keep_access_rules(transaction: Transaction, service: Service, restored: Ser
 
 def _check_references_exist(transaction: Transaction, service: Service, restored: ServiceSpec, what: str) -> None:
     if missing := missing_references(transaction, restored):
-        reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
+        reason = f"its previous revision uses what has since been removed: {', '.join(missing)}"
         stack = transaction.get(Stack, service.stack_id)
         advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
         raise FailedPrecondition(what, reason, advice)

@@ -32,33 +32,38 @@ _Targets = dict[str, _Target]
 
 
 def add_targets(
-    reader: StoreReader, service: Service, header: ServiceEndpoints, versions: set[int], serving: Collection[int]
+    reader: StoreReader, service: Service, header: ServiceEndpoints, spec_versions: set[int], serving: Collection[int]
 ) -> None:
-    """Fills in `header.targets`, given the versions of the service's tasks, and of those that get traffic."""
-    is_uniform = versions <= {service.spec_version} and not service.routes_and_ports
+    """Fills in `header.targets`, given the revisions of the service's tasks, and of those that get traffic."""
+    is_uniform = spec_versions <= {service.spec_version} and not service.routes_and_ports
     if is_uniform or is_job(service) or is_standalone(service):
         return
     usual = _targets(header.routes, header.ports)
     if not usual:
         return
-    specs = {version: _endpoint_spec(reader, service, version) for version in versions | {service.spec_version}}
-    own = {version: _targets(spec.routes, numbered_ports(service, spec.ports)) for version, spec in specs.items()}
-    exclusive = {name for version in serving for name in own[version]}
+    specs = {
+        spec_version: _endpoint_spec(reader, service, spec_version)
+        for spec_version in spec_versions | {service.spec_version}
+    }
+    own = {
+        spec_version: _targets(spec.routes, numbered_ports(service, spec.ports)) for spec_version, spec in specs.items()
+    }
+    exclusive = {name for spec_version in serving for name in own[spec_version]}
     exclusive.update(port_name(port) for port in header.ports if port.mode == PUBLISH_MODE_HOST)
     moving = [each for each in service.routes_and_ports if each.is_moving]
     # An old service may have no task left that declares the route or port, and nothing else could answer.
     last_resort = _targets(routes_among(moving), ports_among(moving))
-    for version, spec in specs.items():
-        guessed = last_resort | _by_analogy(usual, own[version])
-        found = {name: target for name, target in guessed.items() if name not in exclusive} | own[version]
-        # Nodes get only the differences. Port 0 keeps a route or port away from this version.
+    for spec_version, spec in specs.items():
+        guessed = last_resort | _by_analogy(usual, own[spec_version])
+        found = {name: target for name, target in guessed.items() if name not in exclusive} | own[spec_version]
+        # Nodes get only the differences. Port 0 keeps a route or port away from this revision.
         differing = (name for name in usual if found.get(name) != usual[name])
         ports = {name: found[name].port if name in found else 0 for name in differing}
         protocols = _other_protocols(header.routes, spec, found)
         if ports or protocols or spec.proxy_protocol != header.proxy_protocol:
-            header.targets[version].ports.update(ports)
-            header.targets[version].protocols.update(protocols)
-            header.targets[version].proxy_protocol = spec.proxy_protocol
+            header.targets[spec_version].ports.update(ports)
+            header.targets[spec_version].protocols.update(protocols)
+            header.targets[spec_version].proxy_protocol = spec.proxy_protocol
 
 
 def _targets(routes: Iterable[Route], ports: Iterable[PortConfig]) -> _Targets:
@@ -90,17 +95,20 @@ def _other_protocols(
     return protocols
 
 
-def _endpoint_spec(reader: StoreReader, service: Service, version: int) -> EndpointSpec:
-    """Returns what a version declares. A stored revision comes first, because a task misses changes in place."""
+def _endpoint_spec(reader: StoreReader, service: Service, spec_version: int) -> EndpointSpec:
+    """Returns the endpoint of a `spec_version`.
+
+    A stored revision comes first, because a task misses changes in place.
+    """
     for revision in (service, service.previous):
-        if revision.spec_version == version:
+        if revision.spec_version == spec_version:
             return revision.spec.endpoint
-    tasks = (task for task in reader.find(Task, service_id=service.id) if task.spec_version == version)
+    tasks = (task for task in reader.find(Task, service_id=service.id) if task.spec_version == spec_version)
     task = task_states.newest([task for task in tasks if task.networks])
     if task is None:
         return service.spec.endpoint
     for spec in (service.spec, service.previous.spec):
         if task.spec.container == spec.task.container and task.endpoint.spec.ports == spec.endpoint.ports:
-            return spec.endpoint  # a restart has given the revision another version
+            return spec.endpoint  # a restart has given the revision another `spec_version`
     own = task.endpoint
     return EndpointSpec(routes=own.spec.routes, ports=own.ports, proxy_protocol=own.spec.proxy_protocol)

@@ -150,7 +150,7 @@ def _route_targets(spec: ServiceSpec) -> set[tuple[int, int]]:
 
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
-    """Lets a return to the stable version keep its tasks, although the canaries have been restarted."""
+    """Lets a return to the stable revision keep its tasks, although the canaries have been restarted."""
     if has_canary(service) and effects.is_same_task_spec(service.previous.spec, spec):
         spec = copy_spec(spec)
         spec.task.force_update = service.previous.spec.task.force_update

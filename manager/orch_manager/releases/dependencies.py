@@ -1,7 +1,7 @@
 """Decides whether a service's dependencies are ready.
 
 The conditions of ``depends_on`` (Compose Specification) are checked at deploy time, before the first tasks of each
-version are created. A dependency that fails later blocks nothing.
+revision are created. A dependency that fails later blocks nothing.
 """
 
 from __future__ import annotations
@@ -183,14 +183,14 @@ def _updated_since_deploy(other: Service, service: Service) -> bool:
 
 
 def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
-    """Filters out a slot's tasks that finished before another version ran. A restored version must run again."""
+    """Filters out a slot's tasks that finished before another revision ran. A restored revision must run again."""
     current = list(tasks)
     other_ms = max((task.meta.created_at_unix_ms for task in current if not _is_current(task, service)), default=0)
     return [task for task in current if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= other_ms]
 
 
 def _is_current(task: Task, service: Service) -> bool:
-    """Returns whether a task has the current version, or was left in place by a paused or completed update."""
+    """Returns whether a task has the current revision, or was left in place by a paused or completed update."""
     if task.spec_version == service.spec_version:
         return True
     state = service.update_status.state

@@ -24,7 +24,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.ingress.routes_and_ports import served_routes
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_stopped, monitor_ms, routes_to_tasks
-from orch_model.services.releases import compared_versions, fails_requests, has_new_revision
+from orch_model.services.releases import compared_revisions, fails_requests, has_new_revision
 from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.rollout_status import needs_error_rate_analysis
 from orch_proto import defaults
@@ -38,14 +38,14 @@ _DEVIATIONS: Final = 2.5
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The answers of the new and of the stable version, each with its total before the new revision's first."""
+    """The answers of the new and of the stable revision, each with its total before the new revision's first."""
 
     new: AnswerHistory
     stable: AnswerHistory
     new_before: Answers
     stable_before: Answers
     now_s: float
-    #: The stable version's answers according to an earlier leader.
+    #: The stable revision's answers according to an earlier leader.
     stored_baseline: Answers | None = None
 
     def failure(self) -> RequestFigures | None:
@@ -64,12 +64,12 @@ class Comparison:
         return None
 
     def has_done_well(self) -> bool:
-        """Returns whether the new revision is known to work. A fault that hits both versions leaves that open."""
+        """Returns whether the new revision is known to work. A fault that hits both revisions leaves that open."""
         whole, recent = self._new_revision_spans()
         return whole.requests >= defaults.PROMOTION_REQUESTS and max(whole.error_share, recent.error_share) <= _MARGIN
 
     def has_traffic(self) -> bool:
-        """Returns whether either version has had requests lately."""
+        """Returns whether either revision has had requests lately."""
         if self.stored_baseline is not None and not self.stable.periods:
             return True  # stored figures have no time, so they count as recent
         return max(self.new.last_period_s, self.stable.last_period_s) >= self.now_s - _RECENT_S
@@ -81,9 +81,9 @@ class Comparison:
         return whole, recent if recent.requests < whole.requests else whole
 
     def baseline(self) -> Answers | None:
-        """Returns the stable version's worst span that ends with its last answer, or None if it has too few answers.
+        """Returns the stable revision's worst span that ends with its last answer, or None if it has too few answers.
 
-        When a database fails, the stable version's good minutes before that must not count against the new revision.
+        When a database fails, the stable revision's good minutes before that must not count against the new revision.
         """
         starts = [self.stable_before, *(total for _, total in self.stable.periods)]
         spans = [self.stable.total.since(start) for start in starts]
@@ -108,7 +108,7 @@ def _share_bound(answers: Answers, deviations: float) -> float:
 class _Count:
     """Where the count for an update began. Resuming or promoting the update begins another."""
 
-    #: The compared versions, and the start of the update.
+    #: The compared revisions, and the start of the update.
     update: tuple[int, int, int]
     new_before: Answers
     stable_before: Answers
@@ -122,7 +122,7 @@ class ErrorRateAnalyzer:
     """The control loop that fails and promotes new revisions. Reports, changes and `promote_after` wake it.
 
     Args:
-        traffic: has the answers of each version.
+        traffic: has the answers of each revision.
         clock: the time source.
         period_ms: returns the time between two reports of a node.
     """
@@ -196,7 +196,7 @@ class ErrorRateAnalyzer:
             stable = previous if has_fallback(old_service) else latest
         elif service.evaluation.old_service_id:
             stable = AnswerHistory()  # the old service is gone, so its stored figures count
-        update = (*compared_versions(service), service.update_status.started_at_unix_ms)
+        update = (*compared_revisions(service), service.update_status.started_at_unix_ms)
         count = self._counts.get(service.id)
         if count is None or count.update != update:
             count = self._counts[service.id] = _Count(update, new.total, stable.total)

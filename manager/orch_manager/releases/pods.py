@@ -1,4 +1,4 @@
-"""A pod has one rollout, which is its main service's. `pod_versions` makes its new revision."""
+"""A pod has one rollout, which is its main service's. `pod_revisions` makes its new revision."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_version, sidecar_target
+from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_revision, sidecar_target
 from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
 from orch_model.services.rollout_status import start_evaluation
@@ -25,7 +25,7 @@ def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
     members = [main]
     for sidecar in sidecars:
         is_left_out = is_leaving(sidecar) or sidecar.wait.reason == WAIT_REASON_SIDECAR_TARGET
-        follows_main = sidecar.rolls_with_pod and pod_version(sidecar) == pod_version(main)
+        follows_main = sidecar.rolls_with_pod and pod_revision(sidecar) == pod_revision(main)
         if follows_main and not is_left_out:
             members.append(sidecar)
     return members if any(member.id == service.id for member in members) else [service]
@@ -41,7 +41,7 @@ def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
     revisions: tuple[AnyRevision, ...] = (sidecar, sidecar.previous)
     for revision in revisions:
         task = revision.spec.task
-        if sidecar_target(task) == target.service_name and task.pod_version == target.spec.pod_version:
+        if sidecar_target(task) == target.service_name and task.pod_revision == target.spec.pod_revision:
             return revision
     # The pods of a replaced revision serve until their successors do. A sidecar that came later was never in them.
     was_in_pod = sidecar_target(sidecar.previous.spec.task) == target.service_name
@@ -72,9 +72,9 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
         if target and not keeps_sidecar_target(member) and has_fallback(member):
             return f"a return to the pod of {target} must be admitted, so roll back manually"
         if is_pod_release(members[0]) and is_pod_release(member) and keeps_sidecar_target(member):
-            was_in_stable_pod = pod_version(member.previous) == pod_version(members[0].previous)
+            was_in_stable_pod = pod_revision(member.previous) == pod_revision(members[0].previous)
             if was_in_stable_pod and not has_fallback(member):
-                return f"the previous version of {name_of(member)} never ran"
+                return f"the previous revision of {name_of(member)} never ran"
     return ""
 
 
@@ -85,7 +85,7 @@ def added_sidecars(reader: StoreReader, service: Service) -> list[Service]:
         return []
 
     def is_added(sidecar: Service) -> bool:
-        was_in_stable_pod = keeps_sidecar_target(sidecar) and pod_version(sidecar.previous) == pod_version(
+        was_in_stable_pod = keeps_sidecar_target(sidecar) and pod_revision(sidecar.previous) == pod_revision(
             main.previous
         )
         return not (was_in_stable_pod or sidecar.HasField("stable_revision"))
@@ -101,10 +101,10 @@ def as_given_up(sidecar: Service) -> Service:
 
 
 def is_given_up(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service is a sidecar that has never worked and whose pod has returned to an earlier version."""
+    """Returns whether a service is a sidecar that has never worked and whose pod is back at an earlier revision."""
     if service.HasField("stable_revision") or not sidecar_target(service.spec.task):
         return False
-    return pod_version(service) > pod_version(pod_services(reader, service)[0])
+    return pod_revision(service) > pod_revision(pod_services(reader, service)[0])
 
 
 def waiting_together(reader: StoreReader, service: Service) -> list[Service]:

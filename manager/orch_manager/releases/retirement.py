@@ -16,7 +16,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.canary import exclusive_volume, written_sources
 from orch_model.services.modes import desired_tasks, is_dormant, is_job, is_scheduled, is_standalone
-from orch_model.services.pods import keeps_sidecar_target, pod_version, sidecar_target
+from orch_model.services.pods import keeps_sidecar_target, pod_revision, sidecar_target
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
@@ -40,11 +40,11 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
     #: By exclusive use, who takes it over.
     new_services: dict[str, str] = {}
-    pod_versions: dict[str, int] = {}
+    pod_revisions: dict[str, int] = {}
     #: By the name of a sidecar's former target, why its pods would be incomplete.
     deserted: dict[str, str] = {}
     for service in written:
-        pod_versions[name_of(service)] = pod_version(service)
+        pod_revisions[name_of(service)] = pod_revision(service)
         deserted.update(_deserted_targets(service, reader.get(Service, service.id) or Service()))
         # What two services have shared before, they can keep sharing.
         before = _present_uses(reader.get(Service, service.id))
@@ -61,7 +61,7 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         if published & {defaults.HTTP_PORT, defaults.HTTPS_PORT}:
             held.add(_ROUTE_PORTS)
         target = sidecar_target(service.spec.task)
-        if pod_versions.get(target, pod_version(service)) != pod_version(service):
+        if pod_revisions.get(target, pod_revision(service)) != pod_revision(service):
             held.discard(_place_in_pod(target))  # it stays in the old pods, and the new service joins the new ones
         if name_of(service) in deserted:
             reasons[service.id] = deserted[name_of(service)]
@@ -79,7 +79,7 @@ def _deserted_targets(sidecar: Service, stored: Service) -> Iterator[tuple[str, 
     if has_fallback(sidecar) and not keeps_sidecar_target(sidecar) and exclusive_volume(sidecar.spec):
         yield former, f"{name_of(sidecar)} leaves its pod with volume {exclusive_volume(sidecar.spec)}"
     if oldest not in ("", former, sidecar_target(sidecar.spec.task)):  # a service keeps only two revisions
-        yield oldest, f"{name_of(sidecar)} no longer has the version that ran in its pod"
+        yield oldest, f"{name_of(sidecar)} no longer has the revision that ran in its pod"
 
 
 def _present_uses(service: Service | None) -> set[str]:

@@ -16,7 +16,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.ingress.syntax import route_name
 from orch_model.services import effects
 from orch_model.services.modes import desired_tasks, is_stopped
-from orch_model.services.pods import pod_version, sidecar_target
+from orch_model.services.pods import pod_revision, sidecar_target
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto.objects_pb2 import (
@@ -86,7 +86,7 @@ def _counts_as_succeeded(service: Service) -> bool:
         return False  # it may never have had a task
     if _is_monitored(service):
         return True  # all its tasks have lasted, and Docker's client has reported success
-    if sidecar_target(service.spec.task) and pod_version(service):
+    if sidecar_target(service.spec.task) and pod_revision(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
     if service.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
         return False  # the service that it is to succeed has the stable revision

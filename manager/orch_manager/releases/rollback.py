@@ -41,10 +41,10 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
     if not service.HasField("previous"):
         raise FailedPrecondition(what, "there is no previous specification to roll back to")
     if service.update_status.state in ROLLBACK_STATES and not force:
-        reason = "it has been rolled back already, so another rollback would restore the abandoned version"
-        raise FailedPrecondition(what, reason, "deploy the version that you want")
+        reason = "it has been rolled back already, so another rollback would restore the abandoned revision"
+        raise FailedPrecondition(what, reason, "deploy the revision that you want")
     if not can_roll_back(service):
-        raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
+        raise FailedPrecondition(what, "its previous revision never ran", "deploy the revision that you want")
     spec = copy_spec(service.previous.spec)
     if effects.is_same_task_spec(spec, service.spec):
         spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone

@@ -149,7 +149,7 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
         return
     if is_stopped(service):  # its start begins an evaluation
         return
-    if fails_requests(service):  # only a new update compares the versions again
+    if fails_requests(service):  # only a new update compares the revisions again
         return
     tasks = reader.find(Task, service_id=service.id)
     if _is_untroubled(reader, service, tasks):

@@ -47,8 +47,8 @@ def images_of(reader: StoreReader, group: StandbyGroup) -> frozenset[UsedImage]:
     images = set()
     for task in tasks:
         specs = [*needed_specs(reader.get(Service, task.service_id)), *needed_specs(reader.get(Stack, task.stack_id))]
-        versions = [task.spec, *(spec.task for spec in specs if spec.annotations.name == task.service_name)]
-        for source in (source for version in versions for source in all_images(version.container)):
+        revisions = [task.spec, *(spec.task for spec in specs if spec.annotations.name == task.service_name)]
+        for source in (source for revision in revisions for source in all_images(revision.container)):
             if source.image_digest:
                 images.add(UsedImage(source.image_digest, source.image, task.stack_id or task.service_id))
     return frozenset(images)

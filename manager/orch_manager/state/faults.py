@@ -246,7 +246,7 @@ def faulted_objects(reader: StoreReader) -> list[Cluster | Node | Stack | Servic
 def _key(work: Work) -> tuple[object, ...]:
     stage, item = work
     if isinstance(item, Task):
-        # A repeated step gives new tasks other IDs. Tasks of other versions go ahead, so that an update can succeed.
+        # A repeated step gives new tasks other IDs. Tasks of other revisions go ahead, so that an update can succeed.
         return stage, item.service_id, item.spec_version
     return stage, item.id if item else None
 

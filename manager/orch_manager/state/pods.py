@@ -94,7 +94,7 @@ def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
 def is_open(task: Task) -> bool:
     """Returns whether sidecars may join a task.
 
-    An earlier version of their target may have used the node's network.
+    An earlier revision of their target may have used the node's network.
     """
     is_live = task_states.should_run(task) and not task_states.is_terminal(task)
     return is_live and task.spec.container.namespaces.network != HOST

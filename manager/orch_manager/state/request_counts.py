@@ -1,4 +1,4 @@
-"""How many requests the tasks of one version have got, and how many they have failed."""
+"""How many requests the tasks of one revision have got, and how many they have failed."""
 
 from __future__ import annotations
 

@@ -24,8 +24,8 @@ class Results:
     #: The errors of requests for which no task accepted a connection.
     unconnected_by_node: Counter[str] = field(default_factory=Counter)
     errors_by_cause: Counter[FailingRoute.Cause.ValueType] = field(default_factory=Counter)
-    #: The highest and the lowest version are enough to tell the new revision from the stable one.
-    failing_versions: set[int] = field(default_factory=set)
+    #: The highest and the lowest `spec_version` are enough to tell the new revision from the stable one.
+    failing_revisions: set[int] = field(default_factory=set)
     #: Whether requests were waiting for a task.
     is_holding: bool = False
 
@@ -59,8 +59,8 @@ def _add(total: Results, more: Results) -> None:
     total.unconnected_by_node.update(more.unconnected_by_node)
     total.errors_by_cause.update(more.errors_by_cause)
     total.is_holding |= more.is_holding
-    if versions := total.failing_versions | more.failing_versions:
-        total.failing_versions = {min(versions), max(versions)}
+    if revisions := total.failing_revisions | more.failing_revisions:
+        total.failing_revisions = {min(revisions), max(revisions)}
 
 
 class ResultTable:
@@ -113,7 +113,7 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
         causes[FailingRoute.CAUSE_CONNECTION] += each.connection_errors
         causes[FailingRoute.CAUSE_NO_ANSWER] += each.unanswered
         if each.spec_version and (each.errors or each.unanswered):
-            results.failing_versions.add(each.spec_version)
+            results.failing_revisions.add(each.spec_version)
     of_route = [each for each in rows if not each.spec_version]
     causes[FailingRoute.CAUSE_CONNECTION] += sum(each.connection_errors for each in of_route)
     others = sum(each.errors for each in of_route) - sum(each.errors for each in of_tasks)

@@ -16,7 +16,7 @@ from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.access_rules import with_wildcard_served_hosts
 from orch_model.ingress.routes_and_ports import held_routes
-from orch_model.services.releases import compared_versions, has_new_revision
+from orch_model.services.releases import compared_revisions, has_new_revision
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
 from orch_proto.dispatcher_pb2 import Heartbeat, RouteCounts, TrafficReport
@@ -24,7 +24,7 @@ from orch_proto.objects_pb2 import Node, Service
 from orch_support.units import MAX_INT64
 
 _WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
-_VERSIONS_KEPT: Final = 4
+_REVISIONS_KEPT: Final = 4
 _REPORTS_KEPT: Final = 32
 
 
@@ -52,7 +52,7 @@ class TrafficTable:
         self._gap_s = -math.inf
         #: The services with `idle_after` that have had requests, until `IdleScaler` has seen them awake.
         self.requested: set[str] = set()
-        #: By service ID and version, over all routes.
+        #: By service ID and revision, over all routes.
         self._answers: dict[str, dict[int, AnswerHistory]] = {}
         #: The services with a new revision that have new answers, until `ErrorRateAnalyzer` takes them.
         self.answered: set[str] = set()
@@ -77,7 +77,7 @@ class TrafficTable:
             self._gap_s = self._clock.monotonic_s()
 
     def service_changed(self, service_id: str, old: object, new: object) -> None:
-        """Forgets the routes that a service no longer has, and the figures of its versions if it has another."""
+        """Forgets the routes that a service no longer has, and the figures of its revisions if it has another."""
         totals = self._totals.pop(service_id, {})
         if not isinstance(new, Service):
             self._last_request_s.pop(service_id, None)
@@ -85,9 +85,9 @@ class TrafficTable:
         elif totals:
             self._totals[service_id] = {route: totals[route] for route in totals.keys() & _routes_of(new)}
             if isinstance(old, Service) and old.spec_version != new.spec_version:
-                self._forget_versions(service_id)
+                self._forget_revisions(service_id)
 
-    def _forget_versions(self, service_id: str) -> None:
+    def _forget_revisions(self, service_id: str) -> None:
         totals = self._totals.get(service_id, {})
         self._totals[service_id] = {key: RouteTraffic(total=route.total) for key, route in totals.items()}
 
@@ -105,9 +105,9 @@ class TrafficTable:
         routes_of = cache(lambda service_id: _routes_of(self._reader.get(Service, service_id)))
         counts = [each for each in report.counts if (each.host, each.path) in routes_of(each.service_id)]
         self.record_requests(node_id, {each.service_id for each in counts})
-        for service_id, version in {(each.service_id, each.spec_version) for each in counts}:
-            if self._begins_comparison(service_id, version):
-                self._forget_versions(service_id)
+        for service_id, revision in {(each.service_id, each.spec_version) for each in counts}:
+            if self._begins_comparison(service_id, revision):
+                self._forget_revisions(service_id)
         for each in counts:
             self._add_to_totals(each)
         now_s = self._clock.monotonic_s()
@@ -120,26 +120,26 @@ class TrafficTable:
         latest = _Received(now_s, TrafficReport(period_ms=report.period_ms, counts=counts))
         self._reports[node_id] = [*recent[-_REPORTS_KEPT:], latest]
 
-    def _begins_comparison(self, service_id: str, version: int) -> bool:
-        """Returns whether this is the first report of the latest version. All versions are counted from then on."""
+    def _begins_comparison(self, service_id: str, revision: int) -> bool:
+        """Returns whether this is the first report of the latest revision. All revisions are counted from then on."""
         service = self._reader.get(Service, service_id)
-        if service is None or version != service.spec_version:
+        if service is None or revision != service.spec_version:
             return False
-        return not any(version in route.versions for route in self._totals.get(service_id, {}).values())
+        return not any(revision in route.revisions for route in self._totals.get(service_id, {}).values())
 
     def _add_to_totals(self, counts: RouteCounts) -> None:
         totals = self._totals.setdefault(counts.service_id, {})
         route = totals.setdefault((counts.host, counts.path), RouteTraffic())
-        is_new_version = counts.spec_version and counts.spec_version not in route.versions
-        if is_new_version and len(route.versions) >= _VERSIONS_KEPT:
-            del route.versions[min(route.versions)]
+        is_new_revision = counts.spec_version and counts.spec_version not in route.revisions
+        if is_new_revision and len(route.revisions) >= _REVISIONS_KEPT:
+            del route.revisions[min(route.revisions)]
             route = totals[counts.host, counts.path] = deepcopy(route)  # frees its memory
-        traffic = route.versions[counts.spec_version] if counts.spec_version else route.total
+        traffic = route.revisions[counts.spec_version] if counts.spec_version else route.total
         traffic.requests = min(traffic.requests + counts.requests, MAX_INT64)
         traffic.errors = min(traffic.errors + counts.errors, MAX_INT64)
 
     def _record_answers(self, counts: Iterable[RouteCounts], now_s: float) -> None:
-        """Replaces a service's histories at once, so that no reader sees a shared fault in one version only."""
+        """Replaces a service's histories at once, so that no reader sees a shared fault in one revision only."""
         by_service: dict[str, list[RouteCounts]] = {}
         for each in counts:
             if each.spec_version and (each.requests or each.errors):
@@ -148,7 +148,7 @@ class TrafficTable:
             service = self._reader.get(Service, service_id)
             if service is None:
                 continue
-            histories = dict(zip(compared_versions(service), self.answers(service), strict=True))
+            histories = dict(zip(compared_revisions(service), self.answers(service), strict=True))
             for each in own:
                 if history := histories.get(each.spec_version):
                     histories[each.spec_version] = history.with_report(each.requests, each.errors, now_s)
@@ -158,9 +158,9 @@ class TrafficTable:
                 self.on_news()
 
     def answers(self, service: Service) -> tuple[AnswerHistory, AnswerHistory]:
-        """Returns the answers of a service's new revision and of its stable version."""
+        """Returns the answers of a service's new revision and of its stable revision."""
         histories = self._answers.get(service.id, {})
-        new, stable = compared_versions(service)
+        new, stable = compared_revisions(service)
         return histories.get(new, AnswerHistory()), histories.get(stable, AnswerHistory())
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
@@ -204,9 +204,9 @@ def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: lis
     for report in reports:
         for each in report.counts:
             route = routes.get((each.host, each.path, each.service_id))
-            if route is None or (each.spec_version and each.spec_version not in route.versions):
+            if route is None or (each.spec_version and each.spec_version not in route.revisions):
                 continue
-            traffic = route.versions[each.spec_version] if each.spec_version else route.total
+            traffic = route.revisions[each.spec_version] if each.spec_version else route.total
             traffic.requests_per_second += each.requests / span_s
             traffic.errors_per_second += each.errors / span_s
             if report is reports[-1]:  # a gauge, so only its latest value counts

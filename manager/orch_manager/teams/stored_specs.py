@@ -64,9 +64,9 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
 
 
 def drop_rollback_target(service: Service, excesses: list[Excess]) -> str:
-    """Removes a service's previous version, in place, and returns the warning."""
+    """Removes a service's previous revision, in place, and returns the warning."""
     forget_previous(service)
-    why = describe_excesses("its previous version", excesses)
+    why = describe_excesses("its previous revision", excesses)
     return f"service {name_of(service)} can no longer be rolled back: {why}"
 
 
@@ -97,7 +97,7 @@ def _needed_copies(reader: StoreReader, service: Service) -> Iterator[VolumeCopy
 
 
 def check_quota_during_updates(reader: StoreReader, team: Team, what: str) -> None:
-    """Checks a new or lower memory quota against the previous versions that can still get tasks.
+    """Checks a new or lower memory quota against the previous revisions that can still get tasks.
 
     Raises:
         FailedPrecondition: those tasks could not restart under it.
@@ -110,7 +110,7 @@ def check_quota_during_updates(reader: StoreReader, team: Team, what: str) -> No
         service.spec.task.CopyFrom(service.previous.spec.task)
     lacks_limit = any(lacks_memory_limit(team, service.spec.task) for service in updating)
     if lacks_limit or requested_usage(reader, services).memory_bytes > team.memory_bytes:
-        why = "a previous version that can still run has no memory limit, or one that exceeds the quota"
+        why = "a previous revision that can still run has no memory limit, or one that exceeds the quota"
         raise FailedPrecondition(what, why, f"finish the update of {', '.join(sorted(map(name_of, updating)))} first")
 
 

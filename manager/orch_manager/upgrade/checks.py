@@ -21,7 +21,7 @@ def check_schema(version: int) -> None:
     """
     if version > versions.SCHEMA_VERSION:
         raise StateUnsupported(
-            f"the state has schema version {version} from a later release, which orch {VERSION} cannot read",
+            f"the state has schema version {version} from a later orch release, which orch {VERSION} cannot read",
             "install that release on this host, for example with its `orch node upgrade`",
         )
     if 0 < version < versions.OLDEST_LOADABLE_SCHEMA:

@@ -10,8 +10,8 @@ HTTPS_PORT: Final = _group.add("port for HTTPS", 443, "count", "default", "the o
 TRAFFIC_RATE_WINDOW_MS: Final = _group.add(
     "period over which request rates are averaged", 30_000, "ms", "default", "several reports of each node"
 )
-VERSION_METRICS_KEPT_MS: Final = _group.add(
-    "time for which a version's metrics outlive its tasks", 60_000, "ms", "default", "for a last scrape"
+REVISION_METRICS_KEPT_MS: Final = _group.add(
+    "time for which a revision's metrics outlive its tasks", 60_000, "ms", "default", "for a last scrape"
 )
 ACCESS_LOG_FILE_BYTES: Final = _group.add(
     "file of the access log", 50 * MIB, "bytes", "limit", "a node keeps two, with about 200,000 requests each"
@@ -44,7 +44,7 @@ ANALYSIS_ERRORS: Final = _group.add(
     "fewest errors that fail a release", 10, "count", "default", "a start may cost a few"
 )
 ANALYSIS_STABLE_REQUESTS: Final = _group.add(
-    "fewest requests of the stable version to compare with", 5, "count", "default", "fewer say nothing"
+    "fewest requests of the stable revision to compare with", 5, "count", "default", "fewer say nothing"
 )
 ANALYSIS_MARGIN_PERCENT: Final = _group.add(
     "percentage of further errors that a release may have", 5, "count", "default", "only a clear failure is acted on"
@@ -53,7 +53,7 @@ ANALYSIS_RECENT_MS: Final = _group.add(
     "period of a release's recent requests", 60_000, "ms", "default", "a late failure shows soon"
 )
 ANALYSIS_BASELINE_MS: Final = _group.add(
-    "period of the stable version's last requests", 180_000, "ms", "default", "time without requests is left out"
+    "period of the stable revision's last requests", 180_000, "ms", "default", "time without requests is left out"
 )
 ANALYSIS_REPORT_PERIODS: Final = _group.add(
     "heartbeats for which an update awaits reports of requests", 2, "count", "limit", "a silent node cannot block it"

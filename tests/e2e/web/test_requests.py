@@ -105,7 +105,7 @@ def test_a_failing_canary_shows_in_the_overview_and_in_the_chart(sign_in: SignIn
 
         tab.go("services/cafe_web")
         routes, chart = tab.role("region", "Routes"), tab.role("region", "Requests")
-        expect(routes.get_by_role("row", name="canary version").get_by_role("img")).to_have_accessible_name("failing")
+        expect(routes.get_by_role("row", name="canary revision").get_by_role("img")).to_have_accessible_name("failing")
         expect(tab.role("region", "Tasks").get_by_role("row", name="bug")).to_contain_text("fails requests")
         legend = chart.get_by_role("list", name="Legend").get_by_role("listitem")
         expect(legend).to_have_text(["requests", "errors", "median", "95th percentile", "release"])

@@ -45,7 +45,7 @@ def is_listening(port: int) -> bool:
 def test_routes_answer_on_this_machine_and_show_their_requests(
     sign_in: SignIn, clean: Playground, tmp_path: Path
 ) -> None:
-    """The URL answers as soon as the deploy returns, each version has its figures, and the ports are given back."""
+    """The URL answers as soon as the deploy returns, each revision has its figures, and the ports are given back."""
     root = tmp_path / "root.crt"
     curl = ["curl", "-sSf", "--noproxy", "*", "--max-time", "10", "--cacert", str(root)]
     assert "web: https://deli.localhost\n" in clean.deploy("deli", STACK % 1).stdout
@@ -72,7 +72,7 @@ def test_routes_answer_on_this_machine_and_show_their_requests(
     assert set(answers.splitlines()) == {"version 1", "version 2"}
     tab.go("services/deli_web")
     expect(routes.get_by_role("row").nth(1)).to_contain_text(re.compile(r"41 \("), timeout=40_000)
-    for name in ("canary version", "earlier version"):
+    for name in ("canary revision", "earlier revision"):
         expect(routes.get_by_role("row", name=name)).to_contain_text("/s")
     assert not {variant: flaws for variant in tab.variants() if (flaws := tab.flaws())}
 

@@ -279,7 +279,7 @@ async def test_requests_to_a_dead_node_end(harness: Harness) -> None:
 async def test_canary(harness: Harness) -> None:
     """The canaries get their share."""
     tasks = ["a", "b", "c", RouteEndpoint("new", 2)]
-    await harness.assign("web", SHOP, tasks=tasks, canary=dispatcher.CanaryShare(stable_version=1, traffic=0.1))
+    await harness.assign("web", SHOP, tasks=tasks, canary=dispatcher.CanaryShare(stable_revision=1, traffic=0.1))
     client = await harness.connect("shop.test")
     assert 27 <= [(await client.ask()).seen["task"] for _ in range(300)].count("new") <= 33
 

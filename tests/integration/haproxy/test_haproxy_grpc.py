@@ -110,7 +110,7 @@ async def test_calls(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_failed_calls_are_errors(harness: Harness) -> None:
-    """They count once, for the route and the version, unless the client is at fault."""
+    """They count once, for the route and the revision, unless the client is at fault."""
     traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
     async with connected(harness) as channel:
         for message in (b"crash", b"crash", b"", b"!"):

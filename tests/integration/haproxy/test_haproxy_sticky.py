@@ -62,7 +62,9 @@ async def test_a_cookie_reaches_only_tasks_that_take_requests(harness: Harness) 
     await until(lambda: not harness.connections["refusing"])
     harness.ports["refusing"] = free_ports(1)
     others = [RouteEndpoint("suspect", 1, is_silent=True), RouteEndpoint("canary", 2)]
-    await harness.assign("web", STICKY, tasks=["good", "refusing", *others], canary={"stable_version": 1, "traffic": 0})
+    await harness.assign(
+        "web", STICKY, tasks=["good", "refusing", *others], canary={"stable_revision": 1, "traffic": 0}
+    )
     good = known.pop("good")
     values = ("successor", "b0", "web.draining.1.80", "web.good.1.80/b0", "", "x" * 20_000)
     forged = [f"{good.partition('=')[0]}={value}" for value in values]

@@ -53,26 +53,26 @@ async def requests_finish(traffic: TrafficCounter) -> None:
 
 @with_harness(backends=2)
 async def test_counters_equal_the_clients_count(harness: Harness) -> None:
-    """They outlast their servers. A version's series end with it, and a new route inherits nothing."""
+    """They outlast their servers. A revision's series end with it, and a new route inherits nothing."""
     traffic, web = TrafficCounter(harness.ingress, lambda: harness.assigned), {"name": "shop_web", "stack_name": "shop"}
     assert await traffic.report() is None
     await harness.assign("keep", route("keep.test"))
-    for version in (1, 2, 3):
-        await harness.assign("web", SHOP, tasks=[RouteEndpoint(f"t{version}", version)], **web)
-        for _ in range(version):
+    for revision in (1, 2, 3):
+        await harness.assign("web", SHOP, tasks=[RouteEndpoint(f"t{revision}", revision)], **web)
+        for _ in range(revision):
             await harness.ask("shop.test/")
     await harness.ask("http://shop.test/")
     labels = "shop shop_web shop.test /"
     lasting = {f"requests_total {labels} 2xx": 6, f"requests_total {labels} 3xx": 1}
-    versions = [{f"version_requests_total {labels} {version}": version} for version in (1, 2, 3)]
+    revisions = [{f"version_requests_total {labels} {revision}": revision} for revision in (1, 2, 3)]
     await until(lambda: len(harness.targets["web"]) == 1)
     await requests_finish(traffic)
-    assert await scrape(traffic) == lasting | versions[0] | versions[1] | versions[2]
+    assert await scrape(traffic) == lasting | revisions[0] | revisions[1] | revisions[2]
     assert await reported(traffic) == {(0, 7, 0, 0), (1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 0)}
     assert await reported(traffic) == set()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(defaults, "VERSION_METRICS_KEPT_MS", 0)
-        assert await scrape(traffic) == lasting | versions[2]
+        patch.setattr(defaults, "REVISION_METRICS_KEPT_MS", 0)
+        assert await scrape(traffic) == lasting | revisions[2]
     await harness.assign("web")
     await until(lambda: not harness.targets["web"])
     await harness.assign("next", route("next.test/api"), tasks=["t4"], name="next")
@@ -152,8 +152,8 @@ async def test_a_wrong_port_is_no_hang(harness: Harness) -> None:
         await requests_finish(traffic)
         report = await traffic.report()
     assert report is not None
-    whole, version = report.counts
-    assert (whole.errors + whole.connection_errors, version.unanswered, version.successes) == (3, 0, 0)
+    whole, revision = report.counts
+    assert (whole.errors + whole.connection_errors, revision.unanswered, revision.successes) == (3, 0, 0)
 
 
 @with_harness()
@@ -248,7 +248,7 @@ async def test_the_access_log(harness: Harness) -> None:
         "path": '/a"},{"b\\%0a',
         "status": 200,
         "service": "shop_web",
-        "version": 1,
+        "revision": 1,
         "task": "t1",
     }
     assert (records[-1]["status"], records[-1]["service"], path.stat().st_mode & 0o777) == (400, "", 0o600)

@@ -151,7 +151,7 @@ def test_manager_restart_moves_nothing() -> None:
 
 
 def test_failing_update_pauses_or_rolls_back() -> None:
-    """A failing update stops after one task with `pause`, and restores the old version with `rollback`."""
+    """A failing update stops after one task with `pause`, and restores the old revision with `rollback`."""
 
     async def scenario(action: int, state: int) -> Service:
         cluster = SimulatedCluster(4, nodes=2)
@@ -184,7 +184,7 @@ def test_failing_update_pauses_or_rolls_back() -> None:
 
 
 def test_redeploy_resumes_paused_update() -> None:
-    """Once the cause of the failure is fixed, redeploying resumes the update under the same version."""
+    """Once the cause of the failure is fixed, redeploying resumes the update under the same revision."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(5, nodes=2)

@@ -124,7 +124,7 @@ def test_a_paused_update_and_a_waiting_service_follow_from_the_failure() -> None
 
 
 def test_an_automatic_rollback_needs_attention_until_the_next_deploy() -> None:
-    """All replicas run, but not the version that was deployed."""
+    """All replicas run, but not the revision that was deployed."""
 
     async def scenario() -> None:
         async with deployed(stack(service("web", 3))) as cluster:

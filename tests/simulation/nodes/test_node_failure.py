@@ -145,7 +145,7 @@ def test_disconnect_grace_is_per_service() -> None:
 
 
 def test_grace_can_change_during_outage() -> None:
-    """Changing the grace period creates no new version and applies to the tasks that are already waiting."""
+    """Changing the grace period creates no new revision and applies to the tasks that are already waiting."""
 
     async def scenario() -> None:
         cluster = await running_cluster(6, web(4, grace_s=3600))

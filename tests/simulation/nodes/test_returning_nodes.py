@@ -142,7 +142,7 @@ def test_a_standalone_container_is_kept() -> None:
 
 @pytest.mark.slow
 def test_a_paused_update_does_not_reach_a_returning_node() -> None:
-    """A short outage does not replace a working task with the version that has failed in another slot."""
+    """A short outage does not replace a working task with the revision that has failed in another slot."""
 
     async def scenario() -> None:
         spec = pinned("volume", 2)

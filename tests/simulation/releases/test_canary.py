@@ -1,4 +1,4 @@
-"""An update stops at its canaries, and the stable version keeps the other slots. A whole manager, in virtual time."""
+"""An update stops at its canaries, and the stable revision keeps the other slots. A whole manager, in virtual time."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def number_of(task: Task) -> int:
 
 
 def serving(cluster: Cluster) -> dict[int, int]:
-    """Returns the number of serving tasks of each version."""
+    """Returns the number of serving tasks of each revision."""
     return Counter(number_of(task) for task in live(cluster) if task_states.is_serving(task))
 
 
@@ -106,7 +106,7 @@ def test_an_update_waits_for_promotion(
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("how", ["service", "stack", "deploy"])
 def test_a_rollback_replaces_only_the_canary(how: str, replicas: int) -> None:
-    """The stable version stays the target, although a third version and a restart have replaced the canary."""
+    """The stable revision stays the target, although a third revision and a restart have replaced the canary."""
 
     async def scenario() -> None:
         async with deployed(release(1, replicas), release(2, replicas)) as cluster:
@@ -168,7 +168,7 @@ def test_the_share_and_the_counts_change_without_a_restart() -> None:
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
+def test_lost_tasks_are_replaced_by_their_own_revision(replicas: int) -> None:
     """That holds for a crash, a failed node and a drain, long after the progress deadline."""
 
     async def scenario() -> None:
@@ -193,7 +193,7 @@ def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
 
 @pytest.mark.parametrize(("replicas", "order"), [(3, ""), (1, START_FIRST)])
 def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
-    """Without any canary, a lost node and scaling up bring more tasks of the version that ran."""
+    """Without any canary, a lost node and scaling up bring more tasks of the revision that ran."""
 
     async def scenario() -> None:
         first, second = release(1, replicas, order), release(2, replicas, order)
@@ -290,8 +290,8 @@ def test_dependants_wait_for_the_promotion() -> None:
     run(scenario())
 
 
-def test_each_version_keeps_its_port() -> None:
-    """A port that changes on its own applies to the present version at once."""
+def test_each_revision_keeps_its_port() -> None:
+    """A port that changes on its own applies to the present revision at once."""
 
     def ports(cluster: Cluster) -> tuple[int, dict[str, int]]:
         described = describe(cluster.store, cluster.web)
@@ -423,7 +423,7 @@ async def _random_event(cluster: Cluster, rng: random.Random, fields: str) -> No
 @pytest.mark.parametrize("seed", sampled_in_ci(range(15), 0, 1))
 @pytest.mark.long
 def test_random_histories_end_at_a_canary_or_converge(seed: int) -> None:
-    """Whatever came before, the client's wait ends with the right number of tasks of each version."""
+    """Whatever came before, the client's wait ends with the right number of tasks of each revision."""
 
     async def scenario() -> None:
         rng = random.Random(seed)
@@ -451,7 +451,7 @@ def test_random_histories_end_at_a_canary_or_converge(seed: int) -> None:
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-def test_what_the_stable_version_uses_cannot_be_removed(*, is_paused: bool) -> None:
+def test_what_the_stable_revision_uses_cannot_be_removed(*, is_paused: bool) -> None:
     """Its tasks need it, and so do their replacements."""
 
     async def scenario() -> None:
@@ -475,7 +475,7 @@ def test_what_the_stable_version_uses_cannot_be_removed(*, is_paused: bool) -> N
 
 @pytest.mark.parametrize("joins", [False, True])
 def test_stable_tasks_are_replaced_on_their_own_networks(*, joins: bool) -> None:
-    """One of the versions has no networks, so only its tasks keep the ingress network."""
+    """One of the revisions has no networks, so only its tasks keep the ingress network."""
 
     async def scenario() -> None:
         specs = [release(number, 1, ROUTE) for number in (1, 2)]

@@ -92,7 +92,7 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
 
 @pytest.mark.parametrize("last", [SECOND, ""])
 def test_a_rollback_undoes_the_last_deploy_only(last: str) -> None:
-    """If only the placement changed, a rollback does not return to the version before last."""
+    """If only the placement changed, a rollback does not return to the revision before last."""
 
     async def scenario() -> None:
         async with deployed(shop(FIRST), shop(V2 + FIRST)) as cluster:
@@ -151,8 +151,8 @@ def test_tasks_that_stay_drop_their_old_constraints() -> None:
     run(scenario())
 
 
-def test_a_version_number_is_never_given_to_another_template() -> None:
-    """Tasks of an abandoned version cannot pass for tasks of a later one."""
+def test_a_revision_number_is_never_given_to_another_template() -> None:
+    """Tasks of an abandoned revision cannot pass for tasks of a later one."""
 
     async def scenario() -> None:
         async with deployed(shop(), shop(V2), shop(), shop(LABEL), shop(LARGE)) as cluster:

@@ -98,7 +98,7 @@ def test_failing_requests_roll_a_release_back(fields: str) -> None:
             assert "requests" in last.services[0].reason
         await asyncio.sleep(10)
         assert (site.serving, site.phase) == ({"old": 3}, objects.ROLLOUT_PHASE_ROLLED_BACK)
-        assert "requests, and the stable version 0 of" in problems(site.cluster)["service/shop_web/update"].cause
+        assert "requests, and the stable revision 0 of" in problems(site.cluster)["service/shop_web/update"].cause
         site.failing = set()
         await site.release("bad", 75)
         assert (site.serving, site.phase) == ({"bad": 3}, objects.ROLLOUT_PHASE_SUCCEEDED)
@@ -120,7 +120,7 @@ def test_a_failing_canary_is_promoted_only_by_force(action: str) -> None:
         await asyncio.sleep(5)
         assert site.serving == {"old": 3, "bad": 1}
         assert "canary that fails requests" in problems(cluster)["service/shop_web/update"].summary
-        with pytest.raises(FailedPrecondition, match="the new version failed"):
+        with pytest.raises(FailedPrecondition, match="the new revision failed"):
             await request(cluster, promote=True)
         site.requests = 10
         await client(cluster).services.promote("shop_web", force=True)
@@ -145,7 +145,7 @@ def test_a_resumed_update_is_evaluated_by_its_new_requests() -> None:
 
 
 def test_a_release_that_continues_has_still_failed() -> None:
-    """The command that the status advises brings the stable version back."""
+    """The command that the status advises brings the stable revision back."""
 
     async def scenario(site: Site) -> None:
         await site.release("bad")

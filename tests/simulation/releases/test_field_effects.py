@@ -62,7 +62,7 @@ SAMPLES = {
 NOT_IN_STACKS = {
     "task.force_update",
     "task.image_platforms",
-    "task.pod_version",
+    "task.pod_revision",
     "task.standalone",
     "standalone_state",
 }

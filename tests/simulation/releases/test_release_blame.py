@@ -112,7 +112,7 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
 
 
 def test_a_container_like_a_failing_release_says_so() -> None:
-    """A user who opens a console expects the version that serves."""
+    """A user who opens a console expects the revision that serves."""
 
     async def scenario() -> None:
         async with deployed(pod()) as cluster:

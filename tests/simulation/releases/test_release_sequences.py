@@ -1,4 +1,4 @@
-"""The version that serves keeps serving, and a rollback always works.
+"""The revision that serves keeps serving, and a rollback always works.
 
 See "Releases" in docs/internals/development.md.
 """

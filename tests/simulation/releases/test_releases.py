@@ -29,8 +29,8 @@ CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
 @pytest.mark.parametrize("failed", [BROKEN, BROKEN + CONTINUE, NOWHERE])
 @pytest.mark.parametrize("automatic", [True, False])
 @pytest.mark.slow
-def test_a_rollback_skips_a_version_that_never_ran(failed: str, *, automatic: bool) -> None:
-    """Whether its update paused, continued without a running task or is stuck, a version is no rollback target."""
+def test_a_rollback_skips_a_revision_that_never_ran(failed: str, *, automatic: bool) -> None:
+    """Whether its update paused, continued without a running task or is stuck, a revision is no rollback target."""
 
     async def scenario() -> None:
         async with deployed(shop(), shop(V2)) as cluster:
@@ -47,7 +47,7 @@ def test_a_rollback_skips_a_version_that_never_ran(failed: str, *, automatic: bo
     run(scenario())
 
 
-def test_a_first_version_that_failed_is_no_rollback_target() -> None:
+def test_a_first_revision_that_failed_is_no_rollback_target() -> None:
     """The fix for a service that never started cannot be rolled back."""
 
     async def scenario() -> None:
@@ -122,7 +122,7 @@ def test_an_update_can_be_paused_and_resumed() -> None:
 
 
 @pytest.mark.slow
-def test_a_version_without_replicas_has_not_run() -> None:
+def test_a_revision_without_replicas_has_not_run() -> None:
     """It was deployed while the service was scaled to 0 for maintenance, and fails once it has tasks."""
 
     async def scenario() -> None:

@@ -83,7 +83,7 @@ def test_a_node_that_goes_during_an_update_does_not_block_it(event: Operation, o
     assert releases(story) == [2, 2]
 
 
-def test_a_lost_node_does_not_let_an_untried_version_take_the_last_replica() -> None:
+def test_a_lost_node_does_not_let_an_untried_revision_take_the_last_replica() -> None:
     story = play(Shape(one_per_node=True), Deploy(), Drain(2), LoseNode(0, hurry=True), Deploy("crashes"))
     assert [each.release for each in story.now.good_sites] == [1]
 

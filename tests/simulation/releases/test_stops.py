@@ -48,7 +48,7 @@ def test_a_start_brings_back_what_ran(shape: Shape, meanwhile: ops.Operation) ->
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize(("migration", "release"), [("completes", 2), ("fails", 1)])
 def test_a_deploy_during_a_stop_is_released_by_the_start(shape: Shape, migration: str, release: int) -> None:
-    """The old version starts only if the migration fails."""
+    """The old revision starts only if the migration fails."""
     story = play(shape, Deploy(), Maintain(Deploy(migration=migration)))
     assert (started(story, "site"), started(story, "migration")) == ({release}, {2})
     assert story.last.result.text.endswith("start: done" if release == 2 else "start: failed"), story.last.result.text
@@ -57,7 +57,7 @@ def test_a_deploy_during_a_stop_is_released_by_the_start(shape: Shape, migration
 @pytest.mark.parametrize("pod", [False, True])
 @pytest.mark.parametrize("program", ["good", "crashes"])
 def test_a_pruned_service_starts_only_if_the_release_fails(program: str, *, pod: bool) -> None:
-    """It has the old version, which must not meet the new migration."""
+    """It has the old revision, which must not meet the new migration."""
     story = play(Shape(migration="job", route=True, pod=pod), Deploy(), Maintain(Deploy(program, rename=True)))
     assert started(story, "site") == ({2} if program == "good" else {1, 2})
 

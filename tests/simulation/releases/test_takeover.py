@@ -107,7 +107,7 @@ async def test_a_sidecar_that_is_not_restarted_has_not_lasted(world: Pods) -> No
 
 @simulated
 async def test_a_crashing_sidecar_does_not_stall_a_rollout_that_continues(world: Pods) -> None:
-    """With `failure_action: continue`, the user has asked for the new version in every slot."""
+    """With `failure_action: continue`, the user has asked for the new revision in every slot."""
     await world.release(web=web(1), side=side(1))
     await world.release(web=web(2, action="continue"), side=side(2, "crashes late"))
     await asyncio.sleep(120)

@@ -64,7 +64,7 @@ def test_a_replica_without_a_node_blocks_no_other(limit: str, order: str) -> Non
     run(scenario())
 
 
-def test_versions_that_fit_nowhere_cost_one_replica() -> None:
+def test_revisions_that_fit_nowhere_cost_one_replica() -> None:
     """The replica that the first one has left without a node does not let the second one take another."""
 
     async def scenario() -> None:

@@ -100,7 +100,7 @@ def test_lists_and_docker_see_programs_that_are_stopping() -> None:
 
 
 def test_old_tasks_that_serve_are_counted() -> None:
-    """While the new version cannot start, the old tasks are running, but not up to date."""
+    """While the new revision cannot start, the old tasks are running, but not up to date."""
 
     async def scenario() -> None:
         async with deployed(

@@ -25,7 +25,7 @@ KEY = "service/shop_web/requests"
 
 
 def visit(cluster: Routed, requests: int, errors: int = 0, node_id: str = "node1", **details: int) -> None:
-    """Sets what a node reports in each period about requests that reach the current version."""
+    """Sets what a node reports in each period about requests that reach the current revision."""
     cluster.counts[node_id] = []
     if requests:
         cluster.count(node_id, requests=requests, errors=errors)

@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.guarantee("nothing grows with time")
 
 
 @in_child
-def test_traffic_of_many_versions() -> None:
-    """A node may report more versions than the leader keeps."""
+def test_traffic_of_many_revisions() -> None:
+    """A node may report more revisions than the leader keeps."""
 
     async def scenario(cluster: Routed) -> None:
         counts = [RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=n, requests=1) for n in range(2, 101)]
@@ -26,7 +26,7 @@ def test_traffic_of_many_versions() -> None:
         for _ in range(600):
             cluster.manager.registry.traffic.record("node1", TrafficReport(counts=counts))
             pages.append(_resident_pages())
-        assert sorted((await cluster.traffic())[0].versions) == [97, 98, 99, 100]
+        assert sorted((await cluster.traffic())[0].revisions) == [97, 98, 99, 100]
         assert (pages[-1] - pages[50]) * mmap.PAGESIZE < defaults.MIB
 
     simulate(scenario)

@@ -134,7 +134,7 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
     async def scenario(cluster: Loaded) -> None:
         cluster.noise = 0.08
         await asyncio.sleep(5)
-        stack, version = cluster.store.all(Stack)[0], cluster.web.spec_version
+        stack, spec_version = cluster.store.all(Stack)[0], cluster.web.spec_version
         rising = await cluster.counts_during(90 + 2 * cluster.warm_up_s, 3.7)
         assert (rising == sorted(rising), rising[-1]) == (True, 4)
         index = cluster.store.index
@@ -145,7 +145,7 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         assert not await cluster.reasons("other")
         falling = await cluster.counts_during(45)
         assert (falling == sorted(falling, reverse=True), falling[-1]) == (True, 1)
-        assert (cluster.store.all(Stack), cluster.web.spec_version) == ([stack], version)
+        assert (cluster.store.all(Stack), cluster.web.spec_version) == ([stack], spec_version)
         assert not cluster.web.HasField("previous")
         lines = [line for line in await story(cluster) if "scaled" in line or "updated" in line]
         assert len(lines) == len(rising) + len(falling) - 2

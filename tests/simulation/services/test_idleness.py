@@ -155,7 +155,7 @@ def test_a_change_wakes_the_service(change: str) -> None:
     simulate(scenario)
 
 
-def test_a_broken_version_of_an_idle_service_is_rolled_back() -> None:
+def test_a_broken_revision_of_an_idle_service_is_rolled_back() -> None:
     """It has no old tasks to compare with, but is verified all the same."""
 
     async def scenario(cluster: Routed) -> None:
@@ -222,7 +222,7 @@ def test_only_ingress_nodes_count() -> None:
     simulate(scenario)
 
 
-def test_the_figures_of_all_nodes_add_up_by_version() -> None:
+def test_the_figures_of_all_nodes_add_up_by_revision() -> None:
     """They cause no write, are hidden from other tenants, and go with their route."""
 
     async def scenario(cluster: Routed) -> None:
@@ -237,10 +237,10 @@ def test_the_figures_of_all_nodes_add_up_by_version() -> None:
         version = cluster.web.meta.version_index
         await asyncio.sleep(10 * PERIOD_S)
         (route,) = await cluster.traffic("shop")
-        total, canary = route.total, route.versions[2]
+        total, canary = route.total, route.revisions[2]
         assert (total.requests, total.errors, total.in_flight, round(total.requests_per_second)) == (1050, 100, 3, 21)
         assert (canary.requests, canary.errors, canary.errors_per_second) == (100, 50, pytest.approx(1))
-        assert (sorted(route.versions), cluster.web.meta.version_index) == ([1, 2], version)
+        assert (sorted(route.revisions), cluster.web.meta.version_index) == ([1, 2], version)
         assert await cluster.traffic("blog") == []
         with pytest.raises(NotFound):
             await cluster.traffic("blog", "shop_web")
@@ -256,17 +256,17 @@ def test_the_figures_of_all_nodes_add_up_by_version() -> None:
     simulate(scenario)
 
 
-def test_the_figures_of_versions_cover_the_same_period() -> None:
-    """What the stable version has answered before a new one's first request does not count."""
+def test_the_figures_of_revisions_cover_the_same_period() -> None:
+    """What the stable revision has answered before a new one's first request does not count."""
 
     async def scenario(cluster: Routed) -> None:
-        async def report(*versions: int) -> dict[int, int]:
+        async def report(*revisions: int) -> dict[int, int]:
             counts = [
-                RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=each, requests=10) for each in versions
+                RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=each, requests=10) for each in revisions
             ]
             cluster.manager.registry.traffic.record("node1", TrafficReport(counts=counts))
             (route,) = await cluster.traffic()
-            return {0: route.total.requests} | {key: each.requests for key, each in route.versions.items()}
+            return {0: route.total.requests} | {key: each.requests for key, each in route.revisions.items()}
 
         await report(0, 1)
         await cluster.apply(shop(ROUTE + 'task {container {env: "V=2"}}'))
@@ -277,7 +277,7 @@ def test_the_figures_of_versions_cover_the_same_period() -> None:
     simulate(scenario)
 
 
-def test_invented_routes_and_versions_take_no_memory() -> None:
+def test_invented_routes_and_revisions_take_no_memory() -> None:
     """An ingress node can lie about figures, but cannot make the leader keep more."""
 
     async def scenario(cluster: Routed) -> None:
@@ -290,15 +290,15 @@ def test_invented_routes_and_versions_take_no_memory() -> None:
             ]
             table.record("node1", TrafficReport(counts=counts))
             table.record_requests("node1", [str(number)])
-        assert [len(route.versions) for routes in table._totals.values() for route in routes.values()] == [4]
+        assert [len(route.revisions) for routes in table._totals.values() for route in routes.values()] == [4]
         assert (table.requested, table._last_request_s.keys()) == ({web}, {web})
         assert sum(len(report.counts) for _, report in table._reports["node1"]) < 40
 
     simulate(scenario)
 
 
-def test_a_canary_of_an_idle_service_runs_beside_the_old_version() -> None:
-    """Waking must not give every replica the new version. The service stays awake until the canary is promoted."""
+def test_a_canary_of_an_idle_service_runs_beside_the_old_revision() -> None:
+    """Waking must not give every replica the new revision. The service stays awake until the canary is promoted."""
 
     async def scenario(cluster: Routed) -> None:
         await cluster.fall_asleep()
@@ -326,7 +326,7 @@ def test_a_deploy_warns_of_connections_that_cannot_wake_a_service() -> None:
 
 
 def test_a_canary_of_an_idle_service() -> None:
-    """Both versions start and stay awake. After the promotion, the service sleeps again."""
+    """Both revisions start and stay awake. After the promotion, the service sleeps again."""
 
     async def scenario(cluster: Routed) -> None:
         await cluster.fall_asleep()

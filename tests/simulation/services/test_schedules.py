@@ -281,7 +281,7 @@ async def test_gaining_and_losing_a_schedule(cluster: ScheduleCluster) -> None:
 
 @simulated
 async def test_runs_keep_the_stable_revision_while_a_new_revision_waits(cluster: ScheduleCluster) -> None:
-    """A new version of the job needs the new version of its dependency. The schedule does not stop meanwhile."""
+    """A new revision of the job needs the new revision of its dependency. The schedule does not stop meanwhile."""
     spec, db = scheduled(), service("db", 2)
     spec.depends_on.add(service="shop_db", required=True)
     spec.task.container.image = "job:1"

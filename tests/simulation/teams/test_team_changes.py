@@ -27,7 +27,7 @@ async def start_database(cluster: SimulatedCluster) -> str:
 
 
 @simulated
-async def test_a_quota_fits_both_versions_of_an_update(cluster: SimulatedCluster) -> None:
+async def test_a_quota_fits_both_revisions_of_an_update(cluster: SimulatedCluster) -> None:
     """Otherwise the stable tasks could not restart, and a rollback would stop the service."""
     for old_limit in (0, 512 * MIB):
         web = service("web", 2)

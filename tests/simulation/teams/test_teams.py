@@ -159,7 +159,7 @@ async def test_teams_do_not_overlap(cluster: TeamCluster) -> None:
 
 @simulated
 async def test_a_permission_stays_until_nothing_can_use_it(cluster: TeamCluster) -> None:
-    """That includes the stable version beside a canary. No rollback brings it back afterwards."""
+    """That includes the stable revision beside a canary. No rollback brings it back afterwards."""
     await set_team(cluster, privileges=["bind:/srv/shop"])
     for spec in (mounting("web", "/srv/shop"), mounting("web")):
         spec.mode.replicated.replicas, spec.canary.replicas = 2, 1

@@ -70,7 +70,7 @@ async def test_a_task_waits_for_its_unhealthy_node(cluster: SimulatedCluster) ->
 
 @simulated
 async def test_a_task_waits_for_its_node(cluster: SimulatedCluster) -> None:
-    """The task says why it waits, and a new version is not assigned while the old one runs on the returning node."""
+    """The task says why it waits, and a new revision is not assigned while the old one runs on the returning node."""
     old = tasks(cluster)[0].id
     cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 10)

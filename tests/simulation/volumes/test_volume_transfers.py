@@ -47,7 +47,7 @@ async def move(cluster: SimulatedCluster) -> None:
 
 @simulated
 async def test_every_kind_of_task_stops_and_follows_the_data(cluster: SimulatedCluster) -> None:
-    """That needs no restart policy, uses no attempt and creates no version."""
+    """That needs no restart policy, uses no attempt and creates no revision."""
     job = database("job")
     job.mode.replicated_job.total_completions = job.mode.replicated_job.max_concurrent = 1
     for spec in (job, service := database("once")):

@@ -20,8 +20,8 @@ SHUTDOWN, FAILED = TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_FAILED
 NO_NODE = "no suitable node (insufficient memory on 1 node)"
 
 
-def make_service(replicas: int = 2, image: str = "web:1", version: int = 5, **fields: Any) -> Service:
-    service = Service(id="s", spec_version=version, **fields)
+def make_service(replicas: int = 2, image: str = "web:1", revision: int = 5, **fields: Any) -> Service:
+    service = Service(id="s", spec_version=revision, **fields)
     service.spec.annotations.name = "shop_web"
     service.spec.mode.replicated.replicas = replicas
     service.spec.task.container.image = image
@@ -111,12 +111,12 @@ def test_zero_replicas_converge() -> None:
 
 
 def test_tasks_of_an_older_specification_are_not_up_to_date() -> None:
-    """A task is outdated if its version is older, even if only the ports differ, or if it must move."""
+    """A task is outdated if its revision is older, even if only the ports differ, or if it must move."""
     service = make_service(1)
-    old = make_task(make_service(1, image="web:0", version=4), 1, RUNNING)
+    old = make_task(make_service(1, image="web:0", revision=4), 1, RUNNING)
     assert evaluate_service(service, [old]).running == 1
     assert evaluate_service(service, [old]).up_to_date == 0
-    assert evaluate_service(service, [make_task(make_service(1, version=4), 1, RUNNING)]).up_to_date == 0
+    assert evaluate_service(service, [make_task(make_service(1, revision=4), 1, RUNNING)]).up_to_date == 0
     misplaced = make_task(service, 1, RUNNING)
     misplaced.spec.placement.constraints.append("node.role==worker")
     service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
@@ -230,9 +230,9 @@ def test_removed_services_are_ignored() -> None:
 
 
 def test_a_rollback_names_the_crash_that_caused_it() -> None:
-    """A pause does not name the crash of an earlier version."""
+    """A pause does not name the crash of an earlier revision."""
     service = make_service(1)
-    crashed = make_task(make_service(1, version=6), 1, FAILED, SHUTDOWN, error="exit 3")
+    crashed = make_task(make_service(1, revision=6), 1, FAILED, SHUTDOWN, error="exit 3")
     tasks = [make_task(service, 1, RUNNING), crashed]
     service.update_status.message = "stopped"
     service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED

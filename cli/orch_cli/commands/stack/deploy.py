@@ -161,7 +161,7 @@ async def _after_failure(
         # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
         failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments)
         return EXIT_ERROR if failed else EXIT_ROLLED_BACK
-    for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
+    for line in mixed_stack_lines(deployment, await cluster.stacks.service_revisions(deployment)):
         note(line)
     difference = await cluster.stacks.diff(deployment.name, deployment.last_good_release)
     if difference.changes:

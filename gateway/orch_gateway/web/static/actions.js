@@ -8,7 +8,7 @@ import { CallError, stream, useCall } from "./socket.js";
 import { hasRole, isLive, named, nodes, services } from "./state.js";
 import { html, signal, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 
-const PROMOTED = "The canary replaces the earlier version.";
+const PROMOTED = "The canary replaces the earlier revision.";
 const NO_TASKS = "No task is started or stopped.";
 /** For each action: its question before the name, its button, what it always means, and the role that it needs. */
 const ACTIONS = {
@@ -112,7 +112,7 @@ function Preview({ action, name, plan }) {
   }
   if (action === "pause") {
     const remaining = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
-    return html`<p>Replacements that have begun continue. ${remaining} will keep the old version until you resume.</p>`;
+    return html`<p>Replacements that have begun continue. ${remaining} will keep the old revision until you resume.</p>`;
   }
   return html`<${Plan} plan=${plan} ifEmpty=${ifEmpty} />${note && html`<p class="dim">${note}</p>`}`;
 }

@@ -122,7 +122,7 @@ function Tasks({ tasks }) {
     <td class="tag">${task.tag}</td>
     <td class="note">${task.state === "unreachable" ? html`<${Replacement} task=${task} />` : taskNote(task)}</td>
   </tr>`;
-  return html`<${Table} label="Tasks" columns=${["task", "state", "version", ["note", "sr"]]}>${tasks.map(row)}<//>`;
+  return html`<${Table} label="Tasks" columns=${["task", "state", "tag", ["note", "sr"]]}>${tasks.map(row)}<//>`;
 }
 
 /** What has taken the place of a task whose node is down. */

@@ -30,7 +30,7 @@ const FILTERS = {
 };
 const LEGEND = [
   ["running", "running"],
-  ["running old", "older version"],
+  ["running old", "older revision"],
   ["starting", "starting"],
   ["pending", "pending"],
   ["restarting", "restarting"],
@@ -167,7 +167,7 @@ const Headings = memo(({ layout, usage }) => {
   const zoneStart = (zone, index) =>
     zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>zone ${zone}</span>`;
   return html`<li class="row heads">
-    <span class="stack">stack</span><span class="name">service</span><span class="tag">version</span>
+    <span class="stack">stack</span><span class="name">service</span><span class="tag">tag</span>
     <span class="count">tasks</span>
     <span class="cells">${ids.map(heading)}${isNarrow && zones.map(zoneStart)}</span>
     <span class="cpu">CPU</span><span class="memory">memory</span>

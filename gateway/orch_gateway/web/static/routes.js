@@ -7,7 +7,7 @@ import { html } from "./vendor/preact.js";
 
 const COLUMNS = ["route", "to", ["requests", "num"], ["errors", "num"], "certificate"];
 
-/** From this share of errors, a route or a version is not shown as healthy, even before that is a problem. */
+/** From this share of errors, a route or a revision is not shown as healthy, even before that is a problem. */
 const NOTABLE_ERRORS = 0.05;
 const hasErrors = (counts) => counts?.errorsRate > NOTABLE_ERRORS * counts?.requestsRate;
 
@@ -32,7 +32,7 @@ function RouteTable({ services, id }) {
   return html`<h2>Routes</h2><${Table} label="Routes" class="routes" columns=${COLUMNS}>${rows.map(row)}<//>`;
 }
 
-/** A route, and below it the versions of its tasks if more than one gets requests. */
+/** A route, and below it the revisions of its tasks if more than one gets requests. */
 function RouteRows({ route, service, isOwnView, traffic }) {
   const topics = [`/certificate/${route.host}`, ...(route.isFailing ? ["/requests"] : [])];
   const problem = problemsOf("service", service.name).find(({ key }) => topics.some((topic) => key.endsWith(topic)));
@@ -43,17 +43,17 @@ function RouteRows({ route, service, isOwnView, traffic }) {
   if (route.expires) expiry = left > 0 ? `, expires in ${duration(left)}` : ", expired";
   const owner = !isOwnView && html`<a href=${link("services", service.name)}>${shortName(service)}</a>, `;
   const whyNoTasks = service.startCommand ? " (stopped)" : " (idle)";
-  const versions = traffic?.versions.length > 1 ? traffic.versions : [];
+  const revisions = traffic?.revisions.length > 1 ? traffic.revisions : [];
   return html`<tr class=${level}>
-      <th scope="row"><${Dot} look=${[traffic, ...versions].some(hasErrors) ? "fail" : level} />
+      <th scope="row"><${Dot} look=${[traffic, ...revisions].some(hasErrors) ? "fail" : level} />
         <${RouteLink} route=${route} /></th>
       <td>${owner}${route.target}${service.dormantReplicas > 0 && traffic && whyNoTasks}</td>
       <${Requests} counts=${traffic} />
       <td class="note">${route.issuer}${expiry}</td>
     </tr>
-    ${versions.map((version) => html`<tr key=${version.number} class="further">
-      <td></td><th scope="row"><${Dot} look=${hasErrors(version) ? "fail" : "fine"} />${version.name}</th>
-      <${Requests} counts=${version} /><td></td>
+    ${revisions.map((revision) => html`<tr key=${revision.number} class="further">
+      <td></td><th scope="row"><${Dot} look=${hasErrors(revision) ? "fail" : "fine"} />${revision.name}</th>
+      <${Requests} counts=${revision} /><td></td>
     </tr>`)}`;
 }
 

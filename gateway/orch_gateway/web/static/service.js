@@ -121,7 +121,7 @@ const briefReason = (task) => task.reason?.split("; ")[0];
 
 /** Why a task is not simply running. For a replacement, that is the failure of the task before it. */
 export function taskNote(task) {
-  if (taskLook(task) === "failing") return task.reason ?? "its version fails requests";
+  if (taskLook(task) === "failing") return task.reason ?? "its revision fails requests";
   if (task.state !== "restarting") return task.reason;
   const isSameSlot = (other) => (task.slot ? other.slot === task.slot : other.node === task.node);
   const failures = services.value.get(task.service)?.tasks.filter((other) => hasEnded(other) && isSameSlot(other));
@@ -145,7 +145,7 @@ function CurrentTasks({ service }) {
   const [showsAll, showAll] = useState(false);
   const all = currentTasks(service);
   const shown = showsAll ? all : mostNotable(all, SHOWN_TASKS);
-  const columns = ["task", "node", "state", "version", ["CPU", "num"], "memory", ["note", "sr"]];
+  const columns = ["task", "node", "state", "tag", ["CPU", "num"], "memory", ["note", "sr"]];
   const row = (task) =>
     html`<${TaskRow} key=${task.id} task=${task} used=${usage[task.id]} limit=${service.memoryLimit} />`;
   if (!all.length) return html`<h2>Tasks</h2><${Empty}>No task is running.<//>`;
@@ -178,7 +178,7 @@ function EndedTasks({ service }) {
     <td class="tag">${task.tag}</td>
     <td class="note" title=${task.reason}><span class="brief">${briefReason(task) ?? task.state}</span></td>
   </tr>`;
-  const columns = ["task", "node", "ended", "ran for", "version", "reason"];
+  const columns = ["task", "node", "ended", "ran for", "tag", "reason"];
   if (!ended.length) return null;
   return html`<h2>Earlier tasks</h2><${Table} label="Earlier tasks" columns=${columns}>${ended.map(row)}<//>`;
 }

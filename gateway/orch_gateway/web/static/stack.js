@@ -113,13 +113,13 @@ function StackServices({ stack }) {
 }
 
 function ServiceTable({ services }) {
-  const columns = ["service", "version", "slots", ["tasks", "num"], ["note", "sr"]];
+  const columns = ["service", "tag", "slots", ["tasks", "num"], ["note", "sr"]];
   return html`<${Table} label="Services" class="rollout" columns=${columns}>
     ${services.map((service) => html`<${ServiceRow} key=${service.id} service=${service} />`)}
   <//>`;
 }
 
-/** A mark for each slot, filled when its task has the current version. */
+/** A mark for each slot, filled when its task has the current revision. */
 function ServiceRow({ service }) {
   const all = currentTasks(service);
   const isReplaced = (task) => task.slot && all.findLast(({ slot }) => slot === task.slot) !== task;

@@ -98,7 +98,7 @@ const bySlot = (a, b) => (a.slot ?? 0) - (b.slot ?? 0) || a.created - b.created;
 
 export const isRunning = (task) => task.state === "running";
 
-/** A task's state, or "failing" if it runs but its version fails requests. */
+/** A task's state, or "failing" if it runs but its revision fails requests. */
 export const taskLook = (task) => (task.failsRequests && isRunning(task) ? "failing" : task.state);
 
 /** At most `count` tasks. If some must be left out, they are running ones, which are the least interesting. */

@@ -96,8 +96,8 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         before, after = _shortened(difference.before, difference.after, longest)
         restarts = f"{difference.path}.".startswith(replacing)
         changes.append(FieldChange(path=difference.key, old_value=before, new_value=after, restarts_tasks=restarts))
-    # The pod's version has no key, so nothing else would explain why these tasks are replaced.
-    if "task.pod_version." in replacing and not any(change.restarts_tasks for change in changes):
+    # The pod's revision has no key, so nothing else would explain why these tasks are replaced.
+    if "task.pod_revision." in replacing and not any(change.restarts_tasks for change in changes):
         changes.append(
             FieldChange(path="tasks", old_value="running", new_value="replaced with their pods", restarts_tasks=True)
         )

@@ -35,7 +35,7 @@ from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, 
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
 from orch_manager.releases.pauses import with_update_resumed
-from orch_manager.releases.pod_versions import Member, number_pods
+from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_manager.releases.service_phases import retry_if_unwell

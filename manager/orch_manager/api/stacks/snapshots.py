@@ -66,7 +66,7 @@ def declaration(reader: StoreReader, item: Part) -> Any:
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
     spec = copy_spec(item.spec)
     spec.task.force_update = 0  # a restart is not a new release
-    spec.task.pod_version = 0
+    spec.task.pod_revision = 0
     main = pod_services(reader, item)[0].spec if sidecar_target(spec.task) else spec
     if main.HasField("autoscale") and spec.mode.replicated.replicas:
         spec.mode.replicated.replicas = main.autoscale.min_replicas  # nor is autoscaling

@@ -1,7 +1,7 @@
 """Locks the copies of volumes for a move or an import, and unlocks them whatever happens.
 
 Each task that mounts a copy is stopped and replaced in the write that locks the copy. The replacement waits for the
-lock to end, so no restart policy, attempt or service version is involved, and nothing has to remember whom to start.
+lock to end, so no restart policy, attempt or service revision is involved, and nothing has to remember whom to start.
 """
 
 from __future__ import annotations
@@ -145,14 +145,14 @@ class VolumeLocks:
         transaction.update(stopped)
         if service is None:
             return ""
-        # The same version runs again, even if an update is paused halfway.
-        version = copy_of(service)
-        version.spec_version = task.spec_version
-        version.spec.task.CopyFrom(task.spec)
+        # The same revision runs again, even if an update is paused halfway.
+        revision = copy_of(service)
+        revision.spec_version = task.spec_version
+        revision.spec.task.CopyFrom(task.spec)
         is_stable_task = has_fallback(service) and task.spec_version == service.previous.spec_version
         if not is_stable_task and not waits_for_data(service):
-            version.spec.task.placement.CopyFrom(service.spec.task.placement)
-        new = task_states.new_task(version, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
+            revision.spec.task.placement.CopyFrom(service.spec.task.placement)
+        new = task_states.new_task(revision, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
         new.target_task_id = new_ids.get(task.target_task_id, task.target_task_id)
         if is_standalone(new):
             task_states.pin_to_files(new, [task])

@@ -131,11 +131,11 @@ class ServiceContext:
     has_memory_quota: bool = False
     #: The slots that need no decision, and that `tasks` and a global service's `nodes` leave out (see `focus`).
     resting: set[Slot] = field(default_factory=set)
-    #: How many of them have a task of the current version that is known to work, or has completed a job.
+    #: How many of them have a task of the current revision that is known to work, or has completed a job.
     resting_done: int = 0
     #: How many of them have an unfinished task of a job.
     resting_active: int = 0
-    #: During the rollout of a pod's main service, the sidecars' tasks of the new version, by slot.
+    #: During the rollout of a pod's main service, the sidecars' tasks of the new revision, by slot.
     sidecar_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
     #: How many empty slots to fill at most. The next round fills more.
     most_created: int = sys.maxsize

@@ -22,7 +22,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from orch_manager.control_loops.orchestrator import rolling_update, stable_version, update_progress
+from orch_manager.control_loops.orchestrator import rolling_update, stable_revision, update_progress
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
@@ -79,7 +79,7 @@ class _Group(enum.Enum):
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
-    if is_waiting(service) or service.is_skipped or is_stopped(service) or stable_version.changes_nodes(service):
+    if is_waiting(service) or service.is_skipped or is_stopped(service) or stable_revision.changes_nodes(service):
         return False
     if is_pod_release(service) and service.update_status.state in ROLLING:
         return False  # a sidecar can fail a slot whose own task is at rest
@@ -204,7 +204,7 @@ class Focus:
         if has_canary(service):
             # The queued slots run the stable revision, and need no decision only while the rollout is paused or at its
             # canaries. If they outnumber the canaries, those just take over some slots. Otherwise the canaries may run
-            # in addition, and `stable_version.split` needs all tasks to reconcile the two revisions apart.
+            # in addition, and `stable_revision.split` needs all tasks to reconcile the two revisions apart.
             return is_paused_or_at_canaries(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
             return bool(self._queued) or state in PAUSED  # otherwise the update may be complete

@@ -85,7 +85,7 @@ def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> No
     status = service.job_status
     if previous := active_run(service):
         _stop(service, previous, now_ms, objects.RUN_OUTCOME_REPLACED, f"run {previous.number + 1} has started")
-    if status.iteration:  # the first run keeps the version of the deploy
+    if status.iteration:  # the first run keeps the `spec_version` of the deploy
         service.spec_version += 1
     status.iteration = service.spec_version
     status.last_execution_unix_ms = now_ms

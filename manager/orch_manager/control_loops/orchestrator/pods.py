@@ -26,7 +26,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetPlacement,
 )
 from orch_manager.control_loops.orchestrator.slot_table import Slots
-from orch_manager.control_loops.orchestrator.slots import replacement, start_ready_tasks, with_versions
+from orch_manager.control_loops.orchestrator.slots import replacement, start_ready_tasks, with_revisions
 from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
 from orch_manager.state.pods import is_open
@@ -66,7 +66,7 @@ def decide(context: ServiceContext, targets: Sequence[Task]) -> Decisions:
             if stable_slots is None:
                 stable_slots = Slots(replace(context, service=without_new_revision(service)))
             _follow(stable_slots, target, in_old_pods)
-    decisions.extend(with_versions(slots, in_new_pods))
+    decisions.extend(with_revisions(slots, in_new_pods))
     decisions.extend(in_old_pods.for_stable_revision())
 
     shut_down = {action.task.id for action in decisions.actions if isinstance(action, SetDesired)}
@@ -125,8 +125,8 @@ def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
     if last is None or not task_states.is_terminal(last):
         return False
     slot = slot_of(last)
-    if last.spec_version != slots.version_of(slot) or last.status.state == task_states.SHUTDOWN:
-        return False  # another version gets its own attempts, and a task that was stopped has not failed
+    if last.spec_version != slots.spec_version_of(slot) or last.status.state == task_states.SHUTDOWN:
+        return False  # another revision gets its own attempts, and a task that was stopped has not failed
     return not decide_restart(last, slots.all[slot], slots.spec.task.restart, last.status.timestamp_unix_ms).restart
 
 

@@ -127,7 +127,7 @@ def _reconcile_skipped(turn: Turn) -> None:
     state = turn.service.update_status.state
     if _change_tasks(turn, stops) and state in UNFINISHED:
         end = UPDATE_STATE_ROLLBACK_COMPLETED if state in ROLLBACK_STATES else UPDATE_STATE_COMPLETED
-        change = rolling_update.SetUpdateState(end, "rollback completed; the earlier version is not run again")
+        change = rolling_update.SetUpdateState(end, "rollback completed; the earlier revision is not run again")
         writes.write_update_state(turn.transaction, turn.service, change)
 
 

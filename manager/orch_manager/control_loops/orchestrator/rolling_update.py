@@ -1,6 +1,6 @@
 """Decides which slots to update next and how to handle a failing update.
 
-An update replaces a few slots at a time, and must stop before a bad version has spread. The leader may change at any
+An update replaces a few slots at a time, and must stop before a bad revision has spread. The leader may change at any
 point, so nothing is remembered. Each call of `decide` works from the tasks and the update status alone:
 
 1. `update_progress` measures the progress: each slot is outdated, in flight or settled, and may have failed.
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from orch_manager.control_loops.orchestrator import handover, stable_version
+from orch_manager.control_loops.orchestrator import handover, stable_revision
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
@@ -239,8 +239,8 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
 def _replacement_reason(old: Iterable[Task]) -> str:
     for task in old:
         if refusal := task_states.limits_error(task):
-            return f"updated to the new version by a new task: {refusal}"
-    return "updated to the new version"
+            return f"updated to the new revision by a new task: {refusal}"
+    return "updated to the new revision"
 
 
 def _is_waking(slots: Slots, old: list[Task]) -> bool:
@@ -289,7 +289,7 @@ def _final_status(
         failed += f": {requests}"
     if rolling_back and context.service.update_status.is_automatic_rollback:  # `previous` is the abandoned revision
         unmet = unmet_reason(constraints_of(context.service.previous.spec.task), context.nodes.values())
-        failed += f": {unmet} of the new version" if unmet else ""
+        failed += f": {unmet} of the new revision" if unmet else ""
     if rolling_back:
         return SetUpdateState(
             UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}{_stop_first_note(slots)}"
@@ -324,7 +324,7 @@ def _would_end_service(slots: Slots, config: UpdateConfig, progress: UpdateProgr
         batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
         stops_all = config.order != UpdateOrder.UPDATE_ORDER_START_FIRST and 0 < slots.desired_count <= batch
     else:
-        stops_all = stable_version.changes_nodes(service)
+        stops_all = stable_revision.changes_nodes(service)
 
     def has_node(constraints: tuple[str, ...]) -> bool:
         return any(not first_violated(constraints, node) for node in slots.context.nodes.values())
@@ -380,7 +380,7 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     if service.previous.stays_stopped and not service.previous.lost_slots:
         action = FailureAction.FAILURE_ACTION_ROLLBACK  # the new revision has all slots, and would keep them in a pause
-    # A spec that has run, for example one that is only restarted, is itself the last version that ran.
+    # A spec that has run, for example one that is only restarted, is itself the last revision that ran.
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
         return SetUpdateState(

@@ -94,7 +94,7 @@ class IdleScaler:
 
 
 def _may_become_idle(service: Service) -> bool:
-    """Returns whether a service has `idle_after`, is awake, and has a version that is known to work."""
+    """Returns whether a service has `idle_after`, is awake, and has a revision that is known to work."""
     if not service.spec.idle_after_ms or not desired_tasks(service) or service.pending_delete:
         return False
     if is_waiting(service):  # the end of the wait wakes it

@@ -19,7 +19,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
-from orch_model.services.pods import keeps_sidecar_target, pod_version, sidecar_target
+from orch_model.services.pods import keeps_sidecar_target, pod_revision, sidecar_target
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wait
@@ -58,7 +58,7 @@ def _target_names(service: Service) -> set[str]:
 
 
 def missing_target(reader: StoreReader, service: Service) -> Wait | None:
-    """Returns what a sidecar waits for if its target is gone, or has returned to a version without it."""
+    """Returns what a sidecar waits for if its target is gone, or has returned to a revision without it."""
     name = sidecar_target(service.spec.task)
     target = target_service(reader, service.spec)
     if not name:
@@ -67,7 +67,7 @@ def missing_target(reader: StoreReader, service: Service) -> Wait | None:
         message = f"waits for its main service {name}, which was removed: deploy both again, or remove this one"
     elif service.is_retiring and is_given_up(reader, service):
         message = f"it came with a release of {name} that was rolled back"
-    elif pod_version(target) != pod_version(service) and not service.is_retiring:
+    elif pod_revision(target) != pod_revision(service) and not service.is_retiring:
         message = f"waits for its main service {name}, which was rolled back: deploy both again, or remove this one"
     else:
         return None

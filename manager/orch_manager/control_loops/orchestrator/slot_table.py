@@ -51,7 +51,7 @@ class Slots:
             context = replace(context, service=serving_service(self.service))
         self.context = context
         self.spec = context.service.spec
-        self.version = context.service.spec_version
+        self.spec_version = context.service.spec_version
         #: The eligible nodes of a global service, or None for other modes.
         self.nodes: dict[str, None] | None = None
         self.desired_count = desired_replicas(context.service)
@@ -121,7 +121,7 @@ class Slots:
         """Returns whether a rollout that is paused or at its canaries leaves a slot to the stable revision."""
         return self.new_revision_slots is not None and self.revision_for(slot) is not self.service
 
-    def version_of(self, slot: Slot) -> int:
+    def spec_version_of(self, slot: Slot) -> int:
         """Returns the `spec_version` of a slot's next task."""
         return (self.revision_for(slot) or self.context.service).spec_version
 
@@ -138,11 +138,11 @@ class Slots:
         return f"node {hostname or slot}"
 
     def is_outdated(self, task: Task) -> bool:
-        """Returns whether a task needs updating to the version of its slot."""
+        """Returns whether a task needs updating to the revision of its slot."""
         if self.new_revision_slots is not None and self.is_stable(slot_of(task)):
             return task.spec_version != self.context.service.previous.spec_version
         # If its node has refused new limits, only a new task can get them.
-        if task.spec_version != self.version or task_states.limits_error(task):
+        if task.spec_version != self.spec_version or task_states.limits_error(task):
             return True
         return task.id in self.misplaced
 
@@ -157,8 +157,8 @@ class Slots:
         requirements = Requirements.from_task(Task(spec=self.spec.task))
         remaining = Counter(task.node_id for task in live if task.spec.placement == placement)
         moving = set()
-        # Where a node has too many, tasks of the latest version stay first. The others are outdated anyway.
-        for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
+        # Where a node has too many, tasks of the latest revision stay first. The others are outdated anyway.
+        for task in sorted(changed, key=lambda task: (task.spec_version != self.spec_version, task.slot, task.id)):
             node = self.context.nodes.get(task.node_id)
             is_full = 0 < placement.max_replicas_per_node <= remaining[task.node_id]
             if node is None or is_full or not meets_placement(requirements, node):
@@ -196,7 +196,7 @@ class Slots:
         if last is None or slot in self.live:
             return False
         has_exited = last.desired_state == task_states.SHUTDOWN and last.status.state in restart.EXIT_STATES
-        if not has_exited or last.spec_version != self.version_of(slot):  # another version gets its own attempts
+        if not has_exited or last.spec_version != self.spec_version_of(slot):  # another revision gets its own attempts
             return False
         if self.nodes is None:
             return True  # a replacement would have been created in the same write as the shutdown

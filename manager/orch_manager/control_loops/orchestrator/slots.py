@@ -25,7 +25,7 @@ from dataclasses import replace
 from itertools import count, filterfalse, islice
 from typing import NamedTuple
 
-from orch_manager.control_loops.orchestrator import handover, stable_version
+from orch_manager.control_loops.orchestrator import handover, stable_revision
 from orch_manager.control_loops.orchestrator.decisions import (
     Action,
     Create,
@@ -85,15 +85,15 @@ def _constraint_problem(task: Task, context: ServiceContext) -> str:
 
 
 def without_stable_tasks(context: ServiceContext) -> ServiceContext:
-    """Returns the part of a service that its update acts on, without what `stable_version` splits off."""
+    """Returns the part of a service that its update acts on, without what `stable_revision` splits off."""
     _, rest = _split(context)
     return rest
 
 
 def _split(context: ServiceContext) -> tuple[ServiceContext | None, ServiceContext]:
-    if not (has_canary(context.service) or stable_version.changes_nodes(context.service)):
+    if not (has_canary(context.service) or stable_revision.changes_nodes(context.service)):
         return None, context
-    return stable_version.split(context, Slots(context).desired_count)
+    return stable_revision.split(context, Slots(context).desired_count)
 
 
 def decide(context: ServiceContext) -> Decisions:
@@ -102,7 +102,7 @@ def decide(context: ServiceContext) -> Decisions:
     slots = Slots(rest)
     decisions = _decide(slots)
     if stable is not None:
-        if stable_version.has_additional_canaries(context.service, slots.desired_count):
+        if stable_revision.has_additional_canaries(context.service, slots.desired_count):
             # A pause and `_stand_ins` both fill a slot with the stable revision, which has a task there already.
             decisions.actions = [
                 each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
@@ -125,7 +125,7 @@ def _decide(slots: Slots) -> Decisions:
     for position, action in enumerate(decisions.actions):
         if isinstance(action, Create) and _awaits_old_task(slots, action.slot, shut_down):
             decisions.actions[position] = replace(action, desired_state=task_states.READY)
-    return with_versions(slots, decisions)
+    return with_revisions(slots, decisions)
 
 
 def _awaits_old_task(slots: Slots, slot: Slot, shut_down: set[str]) -> bool:
@@ -135,7 +135,7 @@ def _awaits_old_task(slots: Slots, slot: Slot, shut_down: set[str]) -> bool:
     return not any(task.id in slots.deferred and task.id not in shut_down for task in slots.live.get(slot, ()))
 
 
-def with_versions(slots: Slots, decisions: Decisions) -> Decisions:
+def with_revisions(slots: Slots, decisions: Decisions) -> Decisions:
     """Gives each new task the revision of its slot, and drops those of the slots that have none."""
     actions: list[Action] = []
     for action in decisions.actions:
@@ -241,9 +241,9 @@ def replacement(slots: Slots, slot: Slot, task: Task, eviction: str) -> tuple[Cr
     """Returns the successor of a task that has ended or is evicted, if it gets one, and the reason."""
     create, reason = _restart(slots, task, eviction, slots.restart_policy(slot))
     is_restart = create is not None and not eviction
-    if is_restart and task.spec_version != slots.version_of(slot):
-        # Another version inherits neither the delay nor the count of failures.
-        return Create(slot, "replaces a finished task of an older version"), reason
+    if is_restart and task.spec_version != slots.spec_version_of(slot):
+        # Another revision inherits neither the delay nor the count of failures.
+        return Create(slot, "replaces a finished task of an older revision"), reason
     return create, reason
 
 

@@ -138,7 +138,7 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
 
 
 def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
-    """Returns the time from which a slot's progress deadline counts, given its tasks of the new version."""
+    """Returns the time from which a slot's progress deadline counts, given its tasks of the new revision."""
     started_ms = context.service.update_status.started_at_unix_ms
     created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
     if awaits_promotion(context.service):
@@ -147,7 +147,7 @@ def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
     if context.service.update_status.unplaced_before and has_node:
         # The slot may have been passed over for a long time before a node became free.
         return max(started_ms, *(task.meta.updated_at_unix_ms or context.now_ms for task in new))
-    # After a rollback, the slot's history holds tasks of this version from before the update.
+    # After a rollback, the slot's history holds tasks of this revision from before the update.
     return min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
 
 
@@ -215,7 +215,7 @@ def _attempts(slots: Slots, slot: Slot) -> list[Task]:
 def _measure_running(
     context: ServiceContext, running: list[Task], config: UpdateConfig, progress: UpdateProgress, decisions: Decisions
 ) -> None:
-    """Files a slot in which a task of the right version runs."""
+    """Files a slot in which a task of the right revision runs."""
     slot = slot_of(running[0])
     started_ms = context.service.update_status.started_at_unix_ms
     if any(map(task_states.awaits_limits, running)):

@@ -152,14 +152,14 @@ class RouteHealthChecker:
             transaction.stage(edited)
 
     def _drop_obsolete(self, reader: StoreReader, service: Service, incidents: dict[HostAndPath, Incident]) -> None:
-        versions = {task.spec_version for task in reader.find(Task, service_id=service.id) if _is_serving(task)}
+        revisions = {task.spec_version for task in reader.find(Task, service_id=service.id) if _is_serving(task)}
         # Nothing has worked yet that could be broken. A start that fails or takes too long is a problem of its own.
-        is_first_start = desired_tasks(service) and not versions and not service.HasField("stable_revision")
+        is_first_start = desired_tasks(service) and not revisions and not service.HasField("stable_revision")
         routes = _routes(service)
         for key, incident in list(incidents.items()):
             target = (incident.route.port, incident.route.protocol)
             is_gone = key not in routes or (routes[key].port, routes[key].protocol) != target
-            if is_gone or is_first_start or incident.is_superseded(versions, has_new_task=service.id in self._started):
+            if is_gone or is_first_start or incident.is_superseded(revisions, has_new_task=service.id in self._started):
                 del incidents[key]
 
 

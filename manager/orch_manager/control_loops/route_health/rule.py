@@ -103,17 +103,17 @@ class Incident:
         is_repaired = self._periods_since_repair <= self._calm_periods + _LATE_PERIODS
         return has_recovered or is_repaired or now_s - self.last_bad_s >= defaults.ROUTE_SILENCE_MS / 1000
 
-    def is_superseded(self, serving_versions: set[int], *, has_new_task: bool) -> bool:
+    def is_superseded(self, serving_revisions: set[int], *, has_new_task: bool) -> bool:
         """Returns whether the tasks that serve now are not to blame, so that no requests need to show it."""
-        if not serving_versions:
+        if not serving_revisions:
             return False
         if self.failure is not None and not self._recent.errors:  # it is from an earlier leader
-            cause, versions = self.failure.cause, set(self.failure.spec_versions)
+            cause, revisions = self.failure.cause, set(self.failure.spec_versions)
         else:
-            cause, versions = _main_cause(self._recent), self._recent.failing_versions
+            cause, revisions = _main_cause(self._recent), self._recent.failing_revisions
         if cause == FailingRoute.CAUSE_NO_TASK:
             return has_new_task and not self._outlasts_tasks()
-        return bool(versions) and versions.isdisjoint(serving_versions)
+        return bool(revisions) and revisions.isdisjoint(serving_revisions)
 
     def _outlasts_tasks(self) -> bool:
         """The replacement of a starved task has the same limit."""
@@ -144,7 +144,7 @@ class Incident:
             error_percent=round(recent.error_percent / _PERCENT_STEP) * _PERCENT_STEP,
             since_unix_ms=self.since_unix_ms,
             node_id=_only_failing_node(recent),
-            spec_versions=sorted(recent.failing_versions),
+            spec_versions=sorted(recent.failing_revisions),
         )
 
 

@@ -58,7 +58,7 @@ class Requirements:
 
     @staticmethod
     def from_task(task: Task) -> Requirements:
-        """Returns a task's requirements, which all tasks of a service version share."""
+        """Returns a task's requirements, which all tasks of a service revision share."""
         placement = task.spec.placement
         reserved = task.spec.resources.reservations
         return Requirements(

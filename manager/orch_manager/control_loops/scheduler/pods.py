@@ -132,7 +132,7 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
             continue
         pod.append(task)
         members[name] = task
-        waits = is_waiting(sidecar) and task.spec.pod_version == sidecar.spec.task.pod_version
+        waits = is_waiting(sidecar) and task.spec.pod_revision == sidecar.spec.task.pod_revision
         is_blocked = sidecar.pending_delete or waits or sidecar.fault or sidecar_target(task.spec) not in live
         lags_behind = main.id in pending and task.id not in pending
         if lags_behind and not is_blocked:  # a blocked sidecar joins the pod later

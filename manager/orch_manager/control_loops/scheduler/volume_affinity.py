@@ -138,7 +138,7 @@ class _Choice:
 
 
 class Affinities:
-    """Finds the affinities of tasks that have the same service version and the same volumes."""
+    """Finds the affinities of tasks that have the same service revision and the same volumes."""
 
     def __init__(self, example: Task, nodes: NodeSet) -> None:
         self._example = example

@@ -1,4 +1,4 @@
-"""`orch node upgrade` takes a cluster of the previous release to this tree, although each stage is interrupted."""
+"""`orch node upgrade` takes a cluster of the previous orch release to this tree, although each stage is interrupted."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ def release_tasks(playground: Playground) -> list[Task]:
 
 
 def finish_releases(playground: Playground) -> None:
-    """The releases are where the old version has left them, and can continue or back."""
+    """The releases are where the old version has left them, and can continue or be rolled back."""
     assert [versions(playground, name) for name in UNFINISHED_STACKS] == [[1, 2], [1, 2], [1, 1]]
     services = playground.services()
     assert all(has_fallback(services[f"{name}_web"]) for name in UNFINISHED_STACKS)
@@ -313,7 +313,7 @@ def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
 
 
 def check_old_containers(playground: Playground) -> None:
-    """Containers that the old release has started keep their DNS, logs, exec and exit codes."""
+    """Containers that the old version of orch has started keep their DNS, logs, exec and exit codes."""
     web = playground.running("app_web")
     for task in web:
         playground.orch("exec", task.id, "sh", "-c", "wget -qO- http://web/ > /proc/1/fd/1")

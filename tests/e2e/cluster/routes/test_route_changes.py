@@ -46,7 +46,7 @@ def test_old_tasks_keep_their_port(lab: Lab, canary: dict[str, Any]) -> None:
     lab.deploy("port", web=web(8080))
     with posting(lab.sites("port.example.com")) as tally:
         lab.deploy("port", web=web(9090))
-        if canary:  # the additional tasks have the stable version, and its port
+        if canary:  # the additional tasks have the stable revision, and its port
             lab.playground.orch("service", "scale", "port_web=4")
             site = lab.sites("port.example.com")[0]
             wait_for(lambda: len({site.post().headers["Task"] for _ in range(12)}) == 4, "responses from all tasks")

@@ -76,7 +76,7 @@ def test_a_rolling_update_loses_no_grpc_call(lab: Lab) -> None:
 
 @pytest.mark.long
 def test_a_release_changes_the_protocol(lab: Lab) -> None:
-    """Each version speaks only its own. No request fails in the release or in its rollback."""
+    """Each revision speaks only its own. No request fails in the release or in its rollback."""
     host = "switch.example.com"
     deploy(lab, host, "http")
     sites = lab.sites(host)

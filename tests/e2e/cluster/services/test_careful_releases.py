@@ -154,7 +154,7 @@ def shop(pair: Playground) -> Iterator[Playground]:
 
 
 def test_a_crashing_release(shop: Playground) -> None:
-    """It is rolled back, and the old version serves on the new schema."""
+    """It is rolled back, and the old revision serves on the new schema."""
     with losing_no_request(shop, then_serves=FIRST):
         result = deploy(shop, release(tag="2", fault="crashes"), ok=False)
         assert result.status == EXIT_ROLLED_BACK, result
@@ -163,7 +163,7 @@ def test_a_crashing_release(shop: Playground) -> None:
 
 
 def test_a_failed_migration(shop: Playground) -> None:
-    """The version that needs it never starts."""
+    """The revision that needs it never starts."""
     before = {task.id for task in shop.tasks("shop_web")}
     with losing_no_request(shop, then_serves=FIRST):
         result = deploy(shop, release(tag="bad-migration"), ok=False)
@@ -187,7 +187,7 @@ def test_a_changed_port(shop: Playground) -> None:
 
 
 def test_a_rollback_after_a_migration(shop: Playground) -> None:
-    """The old version returns, although its migration would refuse the newer schema."""
+    """The old revision returns, although its migration would refuse the newer schema."""
     with losing_no_request(shop, then_serves=FIRST):
         deploy(shop, release(tag="2"))
         wait_for(

@@ -454,7 +454,7 @@ services:
 
 
 @pytest.mark.guarantee("the stable revision keeps serving")
-def test_versions_that_never_get_healthy_are_rolled_back(clean: Playground) -> None:
+def test_revisions_that_never_get_healthy_are_rolled_back(clean: Playground) -> None:
     """An unhealthy update is rolled back however slow the health check is. Manual rollback and restart also work."""
     text = """\
 services:
@@ -496,7 +496,7 @@ def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
 @pytest.mark.guarantee("no task gets stale data")
 @pytest.mark.slow
 def test_prunes_spare_what_a_rollback_needs(clean: Playground) -> None:
-    """The network and the volume that only the previous version used are still there for it."""
+    """The network and the volume that only the previous revision used are still there for it."""
     service = "services: {web: {image: 'test:1', stop_signal: KILL, command: [sh, -c, '%s; exec sleep 999']%s}}\n"
     first = service % ("echo x >> /d/runs", ", volumes: ['data:/d'], networks: [back]")
     clean.deploy("spared", first + "volumes: {data: {}}\nnetworks: {back: {}}")

@@ -53,8 +53,8 @@ class Backend(NamedTuple):
     task_id: str
     #: None if the client chooses it.
     port: int | None = None
-    #: The version under which the proxy counts these requests.
-    version: int = 0
+    #: The revision under which the proxy counts these requests.
+    revision: int = 0
 
 
 @dataclass

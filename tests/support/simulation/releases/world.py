@@ -168,12 +168,12 @@ class World(Cluster):
         for service in (each for each in node.services if each.routes):
             backends = [each for each in routed if each.service_id == service.service_id]
             counts = {
-                version: report.counts.add(service_id=service.service_id, host=HOST, spec_version=version)
-                for version in {0, *(each.version for each in backends)}
+                revision: report.counts.add(service_id=service.service_id, host=HOST, spec_version=revision)
+                for revision in {0, *(each.revision for each in backends)}
             }
             for backend in backends:
                 process, share = self._listener(backend), total // len(backends)
-                for count in (counts[0], counts[backend.version]):
+                for count in (counts[0], counts[backend.revision]):
                     count.requests += share
                     count.errors += share if process is None or process.program == "answers 500" else 0
                     count.successes = count.requests - count.errors

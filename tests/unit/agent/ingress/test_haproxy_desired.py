@@ -20,13 +20,15 @@ HOSTILE = ("a;shutdown frontend web", "a\nb", "a\n", "a b", "a:b", "a<<", "a\\",
 
 
 def tasks(old: int, new: int) -> list[RouteEndpoint]:
-    return [RouteEndpoint(f"v{version}-{n}", version) for version, count in ((1, old), (2, new)) for n in range(count)]
+    return [
+        RouteEndpoint(f"v{revision}-{n}", revision) for revision, count in ((1, old), (2, new)) for n in range(count)
+    ]
 
 
 def test_canary_shares() -> None:
     """The share is within half a percent of its value, for any numbers of tasks."""
     for old, new, traffic in product((1, 2, 7, 300), (1, 3, 10, 300), (0.005, 0.01, 0.1, 0.333, 0.5, 0.9, 0.99)):
-        weights = desired.weights(tasks(old, new), CanaryShare(stable_version=1, traffic=traffic))
+        weights = desired.weights(tasks(old, new), CanaryShare(stable_revision=1, traffic=traffic))
         share = sum(weight for task, weight in weights.items() if task.startswith("v2")) / sum(weights.values())
         assert share == pytest.approx(traffic, rel=0.005), (old, new)
         assert all(1 <= weight <= desired.MAX_WEIGHT for weight in weights.values())
@@ -37,12 +39,12 @@ def test_canary_shares() -> None:
 )
 def test_one_group_gets_everything(old: int, new: int, traffic: float, expected: str) -> None:
     """That is so at 0 and 100 %, and whenever the other group is empty."""
-    assert list(desired.weights(tasks(old, new), CanaryShare(stable_version=1, traffic=traffic))) == [expected]
+    assert list(desired.weights(tasks(old, new), CanaryShare(stable_revision=1, traffic=traffic))) == [expected]
 
 
 def test_silent_tasks_are_the_last_resort() -> None:
     """A silent canary's share goes to the others."""
-    silent, canary = RouteEndpoint("far", 2, is_silent=True), CanaryShare(stable_version=1, traffic=0.5)
+    silent, canary = RouteEndpoint("far", 2, is_silent=True), CanaryShare(stable_revision=1, traffic=0.5)
     assert list(desired.weights([silent, *tasks(1, 0)], canary)) == ["v1-0"]
     assert list(desired.weights([silent], canary)) == ["far"]
 
@@ -80,13 +82,13 @@ def test_unsuitable_builds(output: str, problem: str) -> None:
         usable_version(output)
 
 
-def test_each_task_may_be_reached_at_the_port_of_its_version() -> None:
+def test_each_task_may_be_reached_at_the_port_of_its_revision() -> None:
     """A stable task that starts while a canary with another port waits must get requests too."""
     web = ServiceEndpoints()
     web.targets[1].ports["shop.test"] = 8080
     route, on_network = web.routes.add(host="shop.test", port=9090), web.networks.add()
-    for version in (1, 2):
-        on_network.endpoints.add(task_id=f"v{version}", spec_version=version, node_id="here", takes_requests=True)
+    for revision in (1, 2):
+        on_network.endpoints.add(task_id=f"v{revision}", spec_version=revision, node_id="here", takes_requests=True)
     endpoints = route_endpoints(web, LocalNode("here"), ())
     assert [desired.port_of(route, each, web) for each in endpoints] == [8080, 9090]
     assert all(desired.port_of(route, each, web) in each.ports for each in endpoints)

@@ -25,8 +25,8 @@ ACTIVE, PAUSE, DRAIN = (
 )
 
 
-def service(*constraints: str, version: int = 1) -> Service:
-    result = Service(id="service", spec_version=version)
+def service(*constraints: str, revision: int = 1) -> Service:
+    result = Service(id="service", spec_version=revision)
     result.spec.annotations.name = "agent"
     getattr(result.spec.mode, "global").SetInParent()
     result.spec.task.placement.constraints.extend(constraints)
@@ -46,8 +46,8 @@ def cluster(*nodes: Node) -> dict[str, Node]:
     return {item.id: item for item in nodes}
 
 
-def task(name: str, node_id: str, *, state: int = 512, desired: int = 512, version: int = 1) -> Task:
-    result = Task(id=name, service_id="service", spec_version=version, node_id=node_id)
+def task(name: str, node_id: str, *, state: int = 512, desired: int = 512, revision: int = 1) -> Task:
+    result = Task(id=name, service_id="service", spec_version=revision, node_id=node_id)
     result.status.state, result.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
     result.spec.restart.delay_ms = 0
     result.meta.created_at_unix_ms = NOW_MS - 10_000
@@ -72,7 +72,7 @@ def apply_decisions(desired: Service, initial_tasks: list[Task], where: dict[str
         elif isinstance(action, Create):
             assert isinstance(action.slot, str)
             name = f"new{len(current)}-{now_ms}"
-            result = task(name, action.slot, state=0, desired=action.desired_state, version=desired.spec_version)
+            result = task(name, action.slot, state=0, desired=action.desired_state, revision=desired.spec_version)
             result.not_before_unix_ms, result.meta.created_at_unix_ms = action.not_before_ms, now_ms
             current[name] = result
     for item in current.values():
@@ -111,8 +111,8 @@ def test_converges_to_one_task_per_node(initial_tasks: list[tuple[str, int, int,
     )
     requested = service()
     current = [
-        task(f"t{number}", node_id, state=state, desired=desired, version=version)
-        for number, (node_id, state, desired, version) in enumerate(initial_tasks)
+        task(f"t{number}", node_id, state=state, desired=desired, revision=revision)
+        for number, (node_id, state, desired, revision) in enumerate(initial_tasks)
     ]
     for round_number in range(6):
         current = apply_decisions(requested, current, where, NOW_MS + round_number * 120_000)
@@ -165,14 +165,14 @@ def test_completed_task_follows_restart_condition() -> None:
 def test_update_skips_paused_nodes() -> None:
     """An update proceeds one node at a time and completes without touching paused nodes."""
     where = cluster(node("a"), node("b"), node("c", PAUSE))
-    desired = service(version=2)
+    desired = service(revision=2)
     desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     desired.update_status.started_at_unix_ms = NOW_MS - 1000
     initial_tasks = [task(name, name) for name in where]
     decisions, change = rolling_update.decide(ServiceContext(desired, initial_tasks, where, NOW_MS))
     assert change is None
     assert created(decisions) == [("a", task_states.READY)]
-    new = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
+    new = [task("a2", "a", revision=2), task("b2", "b", revision=2), task("c", "c")]
     _, change = rolling_update.decide(ServiceContext(desired, new, where, NOW_MS + 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
@@ -217,12 +217,12 @@ def test_update_waits_for_disconnected_node() -> None:
     """An update waits for a node within its grace period, and updates it when it returns."""
     away = node("b", state=NodeState.NODE_STATE_DOWN)
     away.status.since_unix_ms = NOW_MS
-    desired = service(version=2)
+    desired = service(revision=2)
     desired.spec.task.disconnect_grace_ms = 3_600_000
     desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     _, change = rolling_update.decide(
         ServiceContext(
-            desired, [task("a2", "a", version=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000
+            desired, [task("a2", "a", revision=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000
         )
     )
     assert change is None
@@ -230,9 +230,9 @@ def test_update_waits_for_disconnected_node() -> None:
 
 def test_a_failed_update_names_the_node() -> None:
     """The update status names the node where the failure occurred."""
-    desired = service(version=2)
+    desired = service(revision=2)
     desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    broken = task("a2", "a", version=2, state=task_states.FAILED)
+    broken = task("a2", "a", revision=2, state=task_states.FAILED)
     broken.status.timestamp_unix_ms = NOW_MS
     _, change = rolling_update.decide(ServiceContext(desired, [broken], cluster(node("a")), NOW_MS))
     assert change is not None

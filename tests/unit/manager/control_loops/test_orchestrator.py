@@ -21,8 +21,8 @@ from orch_proto.types_pb2 import CanaryStage, RestartCondition, RestartPolicy, U
 NOW_MS = 1_000_000_000
 
 
-def service(replicas: int, *, version: int = 1) -> Service:
-    created = Service(id="service", spec_version=version)
+def service(replicas: int, *, revision: int = 1) -> Service:
+    created = Service(id="service", spec_version=revision)
     created.spec.annotations.name = "web"
     created.spec.mode.replicated.replicas = replicas
     created.spec.task.restart.delay_ms = 0
@@ -37,8 +37,8 @@ def nodes() -> dict[str, Node]:
     return {item.id: item for item in (up, down, drained)}
 
 
-def task(name: str, slot: int, *, state: int = 512, desired: int = 512, node_id: str = "up", version: int = 1) -> Task:
-    created = Task(id=name, service_id="service", slot=slot, spec_version=version, node_id=node_id)
+def task(name: str, slot: int, *, state: int = 512, desired: int = 512, node_id: str = "up", revision: int = 1) -> Task:
+    created = Task(id=name, service_id="service", slot=slot, spec_version=revision, node_id=node_id)
     created.status.state, created.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
     created.spec.restart.delay_ms = 0
     created.meta.created_at_unix_ms = NOW_MS - 10_000
@@ -56,7 +56,7 @@ def apply_decisions(desired: Service, initial_tasks: list[Task], where: dict[str
         elif isinstance(action, Create):
             name = f"new{len(current)}-{now_ms}"
             created = task(
-                name, action.slot, state=0, desired=action.desired_state, node_id="", version=desired.spec_version
+                name, action.slot, state=0, desired=action.desired_state, node_id="", revision=desired.spec_version
             )
             created.not_before_unix_ms, created.meta.created_at_unix_ms = action.not_before_ms, now_ms
             current[name] = created
@@ -88,8 +88,8 @@ def test_converges_to_replica_count(initial_tasks: list[tuple[int, int, int, str
     """Any set of tasks converges to one running task per desired slot."""
     requested = service(replicas)
     current = [
-        task(f"t{number}", slot, state=state, desired=desired, node_id=node_id, version=version)
-        for number, (slot, state, desired, node_id, version) in enumerate(initial_tasks)
+        task(f"t{number}", slot, state=state, desired=desired, node_id=node_id, revision=revision)
+        for number, (slot, state, desired, node_id, revision) in enumerate(initial_tasks)
     ]
     for round_number in range(6):
         current = apply_decisions(requested, current, nodes(), NOW_MS + round_number * 120_000)
@@ -261,8 +261,8 @@ def test_conditions_and_attempts_decide_on_a_restart() -> None:
 
 
 def updating(replicas: int) -> Service:
-    """Returns a service whose version 2 has been replacing the stable version 1 for an hour."""
-    web = service(replicas, version=2)
+    """Returns a service whose revision 2 has been replacing the stable revision 1 for an hour."""
+    web = service(replicas, revision=2)
     web.revision, web.stable_revision, web.previous.spec_version = 2, 1, 1
     web.previous.spec.CopyFrom(web.spec)
     web.update_status.state, web.update_status.started_at_unix_ms = (
@@ -285,7 +285,7 @@ def test_a_canary_awaits_promotion_only_once_it_runs(state: int, *, is_offered: 
     """The change of status is written once."""
     web = updating(2)
     web.update_status.canary = CanaryStage.CANARY_STAGE_STARTING
-    tasks = [task("canary", 1, state=state, version=2), task("stable", 2)]
+    tasks = [task("canary", 1, state=state, revision=2), task("stable", 2)]
     _, change = rolling_update.decide(ServiceContext(web, tasks, nodes(), NOW_MS))
     assert (change is not None and change.canary == CanaryStage.CANARY_STAGE_WAITING) == is_offered
     web.update_status.canary = CanaryStage.CANARY_STAGE_WAITING
@@ -294,7 +294,7 @@ def test_a_canary_awaits_promotion_only_once_it_runs(state: int, *, is_offered: 
 
 def test_the_progress_deadline_of_a_replica_that_lacked_a_node_counts_from_its_placement() -> None:
     """The wait for a node does not fail the update, but a task that hangs afterwards does."""
-    web, hanging = updating(1), task("a", 1, state=task_states.STARTING, version=2)
+    web, hanging = updating(1), task("a", 1, state=task_states.STARTING, revision=2)
     web.update_status.unplaced_before = 1
     hanging.meta.created_at_unix_ms, hanging.meta.updated_at_unix_ms = web.update_status.started_at_unix_ms, NOW_MS
     due_ms = NOW_MS + defaults.UPDATE_PROGRESS_DEADLINE_MS

@@ -200,7 +200,7 @@ def test_host_ports_and_max_replicas_limit_a_node() -> None:
 
 
 def test_faulty_node_ranks_last() -> None:
-    """A node ranks last after five failures of a service version within five minutes."""
+    """A node ranks last after five failures of a service revision within five minutes."""
     nodes = cluster(node("a"), node("b"))
     for number in range(5):
         failed = pending(f"failed{number}")

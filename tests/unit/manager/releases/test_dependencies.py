@@ -1,4 +1,4 @@
-"""``depends_on`` delays a service's tasks until its dependencies are ready, once per version."""
+"""``depends_on`` delays a service's tasks until its dependencies are ready, once per revision."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def service(name: str, replicas: int = 1, *dependencies: Dependency) -> Service:
     return created
 
 
-def task(slot: int, state: int, *, version: int = 2, desired: int = task_states.RUNNING, started: int = 0) -> Task:
-    created = Task(id=f"{slot}-{state}", slot=slot, spec_version=version)
+def task(slot: int, state: int, *, revision: int = 2, desired: int = task_states.RUNNING, started: int = 0) -> Task:
+    created = Task(id=f"{slot}-{state}", slot=slot, spec_version=revision)
     created.status.state, created.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
     created.status.container.started_at_unix_ms = started
     return created
@@ -71,7 +71,7 @@ def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, wa
         (STARTED, [task(1, task_states.STARTING)], "waits for db to start"),
         (STARTED, [task(1, task_states.STARTING, started=1)], ""),
         (STARTED, [task(1, task_states.RUNNING)], ""),
-        (STARTED, [task(1, task_states.RUNNING, version=1)], "waits for db to start"),
+        (STARTED, [task(1, task_states.RUNNING, revision=1)], "waits for db to start"),
         (STARTED, [task(1, task_states.RUNNING, desired=task_states.SHUTDOWN)], "waits for db to start"),
         (HEALTHY, [task(1, task_states.STARTING, started=1)], "waits for db to be healthy"),
         (HEALTHY, [task(1, task_states.RUNNING)], ""),
@@ -82,7 +82,7 @@ def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, wa
     ],
 )
 def test_conditions_follow_compose(condition: DependencyCondition.ValueType, tasks: list[Task], waits: str) -> None:
-    """Each condition is met in the states that Compose specifies, and only by tasks of the current version."""
+    """Each condition is met in the states that Compose specifies, and only by tasks of the current revision."""
     assert wait(on(condition), tasks) == waits
 
 
@@ -109,10 +109,10 @@ def test_optional_dependency_may_fail() -> None:
     assert waiting_reason(service("web", 1, on(HEALTHY)), lambda _name: None) == ""
 
 
-def test_restored_version_must_run_again() -> None:
-    """A completion from before another version ran does not count."""
+def test_restored_revision_must_run_again() -> None:
+    """A completion from before another revision ran does not count."""
     first = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
-    other = task(1, task_states.COMPLETE, version=1, desired=task_states.SHUTDOWN)
+    other = task(1, task_states.COMPLETE, revision=1, desired=task_states.SHUTDOWN)
     again = task(1, task_states.RUNNING)
     for number, item in enumerate((first, other, again)):
         item.meta.created_at_unix_ms = number + 1
@@ -123,7 +123,7 @@ def test_restored_version_must_run_again() -> None:
 
 
 def test_rolled_back_dependency_blocks() -> None:
-    """A healthy old version does not satisfy a service that was deployed together with the new one."""
+    """A healthy old revision does not satisfy a service that was deployed together with the new one."""
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
@@ -145,7 +145,7 @@ def test_paused_node_does_not_block_dependents() -> None:
     agent = service("db")
     getattr(agent.spec.mode, "global").SetInParent()
     agent.global_nodes = 2
-    tasks = [task(0, task_states.RUNNING), task(0, task_states.RUNNING, version=1)]
+    tasks = [task(0, task_states.RUNNING), task(0, task_states.RUNNING, revision=1)]
     tasks[0].node_id, tasks[1].node_id = "a", "b"
     waiting = service("web", 1, on(STARTED))
     assert waiting_reason(waiting, lambda _name: found(agent, tasks)) == "waits for db to start (1 of 2)"
@@ -159,7 +159,7 @@ def test_waiting_service_only_replaces_tasks() -> None:
     start_waiting(waiting, 1)
     assert waiting.wait.message
     assert not slots.decide(ServiceContext(waiting, [], {}, 0)).actions
-    failed = task(1, task_states.FAILED, version=1)
+    failed = task(1, task_states.FAILED, revision=1)
     created = [
         action
         for action in slots.decide(ServiceContext(waiting, [failed], {}, 0)).actions
@@ -170,8 +170,8 @@ def test_waiting_service_only_replaces_tasks() -> None:
     assert len(slots.decide(ServiceContext(waiting, [], {}, 0)).actions) == 2
 
 
-def test_previous_version_applies_while_waiting() -> None:
-    """While a new version waits, failed tasks are replaced with the previous version after the usual delay."""
+def test_previous_revision_applies_while_waiting() -> None:
+    """While a new revision waits, failed tasks are replaced with the previous revision after the usual delay."""
     current = service("web", 2, on(HEALTHY))
     changed = ServiceSpec()
     changed.CopyFrom(current.spec)
@@ -187,10 +187,10 @@ def test_previous_version_applies_while_waiting() -> None:
     ]
     assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]
     back = with_new_spec(waiting, current.spec, 2)
-    assert not back.wait.message, "the desired version is running"
+    assert not back.wait.message, "the desired revision is running"
 
 
-def test_a_new_version_waits_and_a_scale_does_not() -> None:
+def test_a_new_revision_waits_and_a_scale_does_not() -> None:
     """A change that replaces no tasks does not wait for dependencies."""
     current = service("web", 1, on(HEALTHY))
     scaled, changed = ServiceSpec(), ServiceSpec()

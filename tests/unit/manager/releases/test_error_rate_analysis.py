@@ -10,7 +10,7 @@ import pytest
 from orch_manager.releases.http_errors import Comparison
 from orch_manager.state.request_counts import AnswerHistory, Answers
 
-#: The requests and errors of the new revision in five seconds, and those of the stable version.
+#: The requests and errors of the new revision in five seconds, and those of the stable revision.
 Period = tuple[int, int, int, int]
 BEFORE = [(0, 0, 100, 0)] * 50
 
@@ -33,8 +33,8 @@ CASES: dict[str, tuple[list[Period], str]] = {
     "a tenth fails": ([(100, 10, 100, 0)] * 3, "failed"),
     "rare requests fail": ([(1, 1, 9, 0), *BEFORE] * 10, "failed"),
     "it fails after a good hour": ([(10, 0, 90, 0)] * 720 + [(10, 10, 90, 0)], "failed"),
-    "the stable version is long gone": (BEFORE + [(0, 0, 0, 0)] * 200 + [(20, 20, 0, 0)], "failed"),
-    "the stable version's last requests were cut": ([*BEFORE, (0, 0, 0, 2), (50, 50, 0, 0)], "failed"),
+    "the stable revision is long gone": (BEFORE + [(0, 0, 0, 0)] * 200 + [(20, 20, 0, 0)], "failed"),
+    "the stable revision's last requests were cut": ([*BEFORE, (0, 0, 0, 2), (50, 50, 0, 0)], "failed"),
     "requests time out later": ([*BEFORE, (20, 0, 0, 0), *BEFORE, (0, 20, 0, 0)], "failed"),
     "too few errors": ([*BEFORE, (9, 9, 0, 0)], "open"),
     "too few requests": ([(19, 0, 100, 0)], "open"),
@@ -43,7 +43,7 @@ CASES: dict[str, tuple[list[Period], str]] = {
     "the fault came just before": ([*BEFORE, (0, 0, 50, 50), (500, 500, 0, 0)], "open"),
     "both failed long ago": (BEFORE * 9 + [(10, 10, 90, 90)] * 20 + [(10, 0, 90, 0)] * 60, "open"),
     "slightly more errors": ([(10_000, 400, 10_000, 0)], "well"),
-    "it fixes the stable version": ([(20, 0, 100, 100)], "well"),
+    "it fixes the stable revision": ([(20, 0, 100, 100)], "well"),
 }
 
 
@@ -58,7 +58,7 @@ def test_what_the_answers_show(case: str) -> None:
 
 @pytest.mark.parametrize("share", [0.02, 0.2, 0.6])
 def test_chance_fails_no_new_revision(share: float) -> None:
-    """Two versions that are equally unreliable are compared again after every report."""
+    """Two revisions that are equally unreliable are compared again after every report."""
     rng = random.Random(1)
 
     def errors(requests: int) -> int:

@@ -27,21 +27,23 @@ def updated(**previous: Any) -> Service:
 
 
 @pytest.mark.parametrize(
-    ("previous", "version"),
+    ("previous", "spec_version"),
     [({}, 1), ({"lost_slots": ["2"]}, 1), ({"lost_slots": ["1"]}, 2), ({"stays_stopped": True}, 2)],
 )
-def test_the_stable_revision_never_returns_to_data_that_it_has_given_up(previous: dict[str, Any], version: int) -> None:
+def test_the_stable_revision_never_returns_to_data_that_it_has_given_up(
+    previous: dict[str, Any], spec_version: int
+) -> None:
     """The new revision may have migrated that data. Other slots keep the stable revision during the first batch."""
     reach = Reach({1: [Task(spec_version=1, desired_state=TASK_STATE_RUNNING)]}, None, is_in_first_batch=True)
     revision = revision_for(1, updated(**previous), reach)
     assert revision is not None
-    assert revision.spec_version == version
+    assert revision.spec_version == spec_version
 
 
 @pytest.mark.parametrize(("network", "becomes_stable"), [("", True), ("service:web", False)])
 def test_an_unproven_sidecar_does_not_become_stable_by_being_replaced(network: str, *, becomes_stable: bool) -> None:
     """It would then enter the stable pods. The first revision of a main service does become its fallback."""
-    task = {"pod_version": 2, "container": {"image": "app:1", "namespaces": {"network": network}}}
+    task = {"pod_revision": 2, "container": {"image": "app:1", "namespaces": {"network": network}}}
     service = Service(revision=1, spec={"task": task})
     spec = deepcopy(service.spec)
     spec.task.container.image = "app:2"

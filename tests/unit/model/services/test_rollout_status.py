@@ -16,7 +16,7 @@ MONITOR_MS = 20_000
 
 
 def updating(**status: Any) -> Service:
-    """Returns a service with two replicas, whose version 2 is replacing the stable version 1."""
+    """Returns a service with two replicas, whose revision 2 is replacing the stable revision 1."""
     spec = {"mode": {"replicated": {"replicas": 2}}, "update": {"monitor_ms": MONITOR_MS}}
     status = {"state": types.UPDATE_STATE_UPDATING, **status}
     return Service(spec=spec, spec_version=2, revision=2, stable_revision=1, update_status=status)

@@ -139,7 +139,7 @@ def test_a_sidecar_is_not_blamed_for_the_rollback_of_its_pod() -> None:
     sidecar = snapshot.services["s"]
     sidecar.rolls_with_pod = True
     sidecar.spec.task.container.namespaces.network = "service:proxy"
-    assert rolled_back(snapshot, sidecar, None).cause == "the new version of its pod with proxy failed"
+    assert rolled_back(snapshot, sidecar, None).cause == "the new revision of its pod with proxy failed"
 
 
 def test_a_recent_update_is_not_blamed_for_the_outage_of_a_database() -> None:

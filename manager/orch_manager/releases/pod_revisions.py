@@ -1,6 +1,6 @@
 """Makes one release out of the changes to the members of a pod. See docs/decisions/0089-pods.md.
 
-The revisions that run together have the same `TaskSpec.pod_version`. When one member needs new tasks, all get another
+The revisions that run together have the same `TaskSpec.pod_revision`. When one member needs new tasks, all get another
 number. So they all have a new revision, and a stable revision to return to, by the rules for a single service.
 """
 
@@ -20,7 +20,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services import effects
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
-from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_version, sidecar_target, target_chain
+from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_revision, sidecar_target, target_chain
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -39,7 +39,7 @@ class Member(NamedTuple):
 
 
 def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collection[str] = ()) -> list[Member]:
-    """Sets the pod version in the admitted specs of one stack. Returns the other members that change with them."""
+    """Sets the pod revision in the admitted specs of one stack. Returns the other members that change with them."""
     members = {write.spec.annotations.name: write for write in writes}
     unwritten: dict[str, Service] = {}
     for write in writes:
@@ -49,19 +49,19 @@ def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collectio
     members |= {name: Member(copy_spec(mate.spec), mate) for name, mate in unwritten.items()}
     for pod in _pods(members):
         if len(pod) > 1 or sidecars(reader, pod[0].spec):  # a sidecar that leaves stays beside the old tasks
-            number = _version_for(reader, pod)
+            number = _revision_for(reader, pod)
             main = pod[0].spec
-            if main.annotations.name not in unwritten or main.task.pod_version != number:
+            if main.annotations.name not in unwritten or main.task.pod_revision != number:
                 _adopt_update_settings(pod)
             for member in pod:
-                member.spec.task.pod_version = number
+                member.spec.task.pod_revision = number
     return [members[name] for name, mate in unwritten.items() if members[name].spec != mate.spec]
 
 
 def join_pod(reader: StoreReader, new: Service) -> None:
-    """Puts a service that is created on its own into the latest version of its pod, if it has one."""
+    """Puts a service that is created on its own into the latest revision of its pod, if it has one."""
     mates = [mate for mate in pod_services(reader, new) if mate.id != new.id]
-    new.spec.task.pod_version = pod_version(mates[0]) if mates else 0
+    new.spec.task.pod_revision = pod_revision(mates[0]) if mates else 0
     new.rolls_with_pod = bool(sidecar_target(new.spec.task))
 
 
@@ -101,8 +101,8 @@ def _adopt_update_settings(pod: Sequence[Member]) -> None:
                     setattr(own, field.name, value)
 
 
-def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
-    """Returns the present or the previous pod version if it has these task specs, and otherwise a new one."""
+def _revision_for(reader: StoreReader, pod: Sequence[Member]) -> int:
+    """Returns the present or the previous pod revision if it has these task specs, and otherwise a new one."""
     stored = [(spec, current) for spec, current in pod if current is not None]
     if not stored:
         return 0
@@ -111,15 +111,15 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
     must_move = any(_must_move(reader, spec, current) for spec, current in stored)
     names = {name_of(current) for _, current in stored}
     left_out = [mate for mate in pod_services(reader, first) if name_of(mate) not in names]
-    for number in (pod_version(first), pod_version(first.previous)):
-        if any(pod_version(mate) == number and is_given_up(reader, mate) for mate in left_out):
+    for number in (pod_revision(first), pod_revision(first.previous)):
+        if any(pod_revision(mate) == number and is_given_up(reader, mate) for mate in left_out):
             continue  # that sidecar would join the new pods
         # New limits or constraints need no new pods, but they are part of a new revision that is under way.
-        may_adjust = number == pod_version(first) and not (has_new_revision or must_move)
-        if all(_is_in_version(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
+        may_adjust = number == pod_revision(first) and not (has_new_revision or must_move)
+        if all(_is_in_revision(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
             return number
     services = [current for _, current in stored]
-    return 1 + max(max(each.highest_spec_version, pod_version(each), pod_version(each.previous)) for each in services)
+    return 1 + max(max(each.highest_spec_version, pod_revision(each), pod_revision(each.previous)) for each in services)
 
 
 def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool:
@@ -132,11 +132,11 @@ def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool
     return any(first_violated(constraints, node) for node in nodes)
 
 
-def _is_in_version(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
-    """Returns whether a spec has the task spec that its service has in a pod version."""
-    old = service.spec if pod_version(service) == number else service.previous.spec
+def _is_in_revision(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
+    """Returns whether a spec has the task spec that its service has in a pod revision."""
+    old = service.spec if pod_revision(service) == number else service.previous.spec
     new = copy_spec(spec)
-    new.task.pod_version = number
+    new.task.pod_revision = number
     new.task.force_update = old.task.force_update
     return not effects.replaces_tasks(old, new) if may_adjust else effects.is_same_task_spec(old, new)
 
@@ -155,7 +155,7 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
         is_left_out = is_leaving(mate) or mate in added
         if mate.id == service.id or is_left_out or not mate.HasField("previous"):
             continue
-        if keeps_sidecar_target(mate) and pod_version(mate.previous) != pod_version(service.previous):
+        if keeps_sidecar_target(mate) and pod_revision(mate.previous) != pod_revision(service.previous):
             stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)
             reason = f"{name_of(mate)}, which is in its pod, has changed since"
             advice = f"roll back its stack: orch stack rollback {stack}" if stack else "update it instead"
