@@ -366,7 +366,7 @@ class Stacks(Objects[Stack]):
                 change.remark = "not run again"
             elif change.change == CHANGE_KIND_CREATE and existed_before:
                 change.change = CHANGE_KIND_UPDATE
-                change.remark = "no longer retiring"
+                change.remark = "no longer pending removal"
         return changes
 
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:

@@ -61,12 +61,12 @@ class EtcdClient:
         if tls_files == self.tls_files and list(spec.endpoints) == [each.url for each in self.endpoints]:
             return
         for old in self.endpoints:
-            self._retire(old.channel)
+            self._close_later(old.channel)
         self.endpoints = tuple(EtcdEndpoint(url, tls_files) for url in spec.endpoints)
         self.tls_files = tls_files
         self._use(0)
 
-    def _retire(self, channel: grpc.aio.Channel) -> None:
+    def _close_later(self, channel: grpc.aio.Channel) -> None:
         """Closes a channel after a while. Closing cancels the tasks that wait for its calls, and fails their next."""
 
         async def close() -> None:
@@ -214,7 +214,7 @@ class EtcdClient:
                 is_connected = endpoint.channel.get_state() is grpc.ChannelConnectivity.READY  # or gRPC is still trying
                 is_old = endpoint.connected_s + _RECONNECT_S < started_s
                 if is_connected and has_tried_all and is_old:
-                    self._retire(endpoint.channel)
+                    self._close_later(endpoint.channel)
                     endpoint.connect()
                 self._use((self._current + 1) % len(self.endpoints))
             if has_tried_all:

@@ -1282,7 +1282,7 @@ class Service(_message.Message):
     STACK_ID_FIELD_NUMBER: _builtins.int
     GLOBAL_NODES_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
-    IS_RETIRING_FIELD_NUMBER: _builtins.int
+    IS_PENDING_REMOVAL_FIELD_NUMBER: _builtins.int
     ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
@@ -1316,7 +1316,7 @@ class Service(_message.Message):
     stack_id: _builtins.str
     global_nodes: _builtins.int
     """Global services only: the number of nodes that should run a task. Unset until the orchestrator has counted them."""
-    is_retiring: _builtins.bool
+    is_pending_removal: _builtins.bool
     """It is no longer part of its stack's release, but keeps serving until that has succeeded."""
     rolls_with_pod: _builtins.bool
     """Sidecars only: the pod's main service has the rollout, and `update_status` is a copy. Unset after a change that
@@ -1412,7 +1412,7 @@ class Service(_message.Message):
         stack_id: _builtins.str = ...,
         global_nodes: _builtins.int | None = ...,
         wait: Global___Wait | None = ...,
-        is_retiring: _builtins.bool = ...,
+        is_pending_removal: _builtins.bool = ...,
         rolls_with_pod: _builtins.bool = ...,
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
@@ -1435,7 +1435,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "evaluation", b"evaluation", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2188,7 +2188,7 @@ class StackRelease(_message.Message):
     CONFIG_IDS_FIELD_NUMBER: _builtins.int
     RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
-    KEEPS_RETIRING_FIELD_NUMBER: _builtins.int
+    KEEPS_PENDING_REMOVALS_FIELD_NUMBER: _builtins.int
     IS_PIECEMEAL_FIELD_NUMBER: _builtins.int
     IS_SERVICE_ROLLBACK_FIELD_NUMBER: _builtins.int
     COMPLETED_SERVICES_FIELD_NUMBER: _builtins.int
@@ -2203,8 +2203,10 @@ class StackRelease(_message.Message):
     restored_release: _builtins.int
     """Rollbacks only: the release that was restored, and the ApplyStackRequest.request_id."""
     request_id: _builtins.str
-    keeps_retiring: _builtins.bool
-    """A user has removed or rolled back a service since the deploy, so success does not remove the retiring services."""
+    keeps_pending_removals: _builtins.bool
+    """A user has removed or rolled back a service since the deploy, so success does not remove the services pending
+    removal.
+    """
     is_piecemeal: _builtins.bool
     """It was made by writes to single objects, as `docker stack deploy` sends them. Further ones may still amend it."""
     is_service_rollback: _builtins.bool
@@ -2239,7 +2241,7 @@ class StackRelease(_message.Message):
         config_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         restored_release: _builtins.int = ...,
         request_id: _builtins.str = ...,
-        keeps_retiring: _builtins.bool = ...,
+        keeps_pending_removals: _builtins.bool = ...,
         is_piecemeal: _builtins.bool = ...,
         is_service_rollback: _builtins.bool = ...,
         completed_services: _abc.Iterable[_builtins.str] | None = ...,
@@ -2247,7 +2249,7 @@ class StackRelease(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,7 @@ The driver starts by reading HAProxy's state, and lasts as long as its connectio
 reads the state again. Since the files hold only what HAProxy has accepted, it can always restart from them.
 
 HAProxy can add servers at run time, but new backends need a reload. So it starts with spare backends, and each route
-takes a free one. A server or a backend that is no longer wanted is retiring: it stays until its requests have ended.
+takes a free one. A server or a backend that is no longer wanted is draining: it stays until its requests have ended.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Backend:
     route: RouteKey | None = None
     servers: dict[ServerKey, Server] = field(default_factory=dict)
     #: The servers that are to be deleted.
-    retiring: set[ServerKey] = field(default_factory=set)
+    draining: set[ServerKey] = field(default_factory=set)
     #: The tasks that stop as soon as they have no connections.
     stopping: Collection[str] = ()
     #: Whether a user has stopped its service.
@@ -147,8 +147,8 @@ class Driver:
         self.free: list[str] = []
         #: The backends of each service, including those of removed routes.
         self._by_service: dict[str, dict[str, Backend]] = {}
-        #: The services that have something to retire.
-        self.retiring: set[str] = set()
+        #: The services that have a draining server or backend.
+        self.draining: set[str] = set()
         self.maps = {name: Map(api, name) for name in MAPS}
         self.routes = RouteTable(self.maps)
         self.certificates = CertificateList(api, files)
@@ -177,7 +177,7 @@ class Driver:
                 self.free.append(name)
             else:  # it holds requests for a removed route, which must not reach the next one's tasks
                 self._use(name, _UNKNOWN_SERVICE).removed_at_s = time.monotonic()
-                self.retiring.add(_UNKNOWN_SERVICE)
+                self.draining.add(_UNKNOWN_SERVICE)
         self._unsaved_backends = {*self.backends, *self.free}
 
     @property
@@ -258,7 +258,7 @@ class Driver:
         addresses = self._targets(service_id)
         is_complete = all(self.routes.can_serve(service, key.host) for key in routes)
         try:
-            # The old targets stay until `retire` has deleted their servers.
+            # The old targets stay until `remove_drained` has deleted their servers.
             addresses = await self._network.set_route_targets(service_id, [*addresses, *wanted])
         except LinkRefused as error:
             log.warning("ingress.tasks_refused", service=service_id, why=str(error))
@@ -266,15 +266,15 @@ class Driver:
         for backend in self._by_service.get(service_id, {}).values():
             route = routes.get(backend.route) if backend.route else None
             servers = _servers(service_id, service, route, ports.get(backend.route, {}), addresses) if route else {}
-            backend.retiring = backend.servers.keys() - servers.keys()
+            backend.draining = backend.servers.keys() - servers.keys()
             backend.stopping = stopping
             backend.is_stopped = service.is_stopped
             await self._set_backend(backend, route, servers, service)
             task_ids = {key.task_id for key in backend.servers}
             backend.dead.update(task_ids, endpoints, service, self._network.lost_nodes, time.monotonic())
             await self._end_dead_requests(backend)
-            if backend.retiring or route is None:
-                self.retiring.add(service_id)
+            if backend.draining or route is None:
+                self.draining.add(service_id)
         return is_complete
 
     async def _set_backend(
@@ -298,7 +298,7 @@ class Driver:
         if has_servers:
             await self.maps[HOLDING_MAP].set(backend.name, None)
         await self._set_route(backend, route, service)
-        for key in backend.retiring:
+        for key in backend.draining:
             await self._set_server(backend, key, Server(backend.servers[key].address, weight=0))
 
     async def _set_cookies(self, backend: Backend, route: Route | None, servers: Mapping[ServerKey, Server]) -> None:
@@ -311,7 +311,7 @@ class Driver:
 
     async def _hold(self, backend: Backend) -> None:
         """Makes new requests wait. Afterwards, the last server can be disabled."""
-        wait = DRAINING if backend.retiring else EMPTY
+        wait = DRAINING if backend.draining else EMPTY
         await self.maps[HOLDING_MAP].set(backend.name, STOPPED if backend.is_stopped else wait)
         if any(server.weight for server in backend.servers.values()):
             await self.api.ask("show fd 0")  # waits for all threads, one of which may just have let a request through
@@ -359,15 +359,15 @@ class Driver:
             if key.task_id in due and not abort_connections(server.address, self._network.haproxy_user_id):
                 await self.api.do(f"shutdown sessions server {backend.name}/{key.name}")
 
-    async def retire(self, service_id: str) -> None:
+    async def remove_drained(self, service_id: str) -> None:
         """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""
         backends = self._by_service.get(service_id, {})
         targets = self._targets(service_id)
-        for backend in [each for each in backends.values() if each.retiring or each.removed_at_s]:
+        for backend in [each for each in backends.values() if each.draining or each.removed_at_s]:
             await self._end_dead_requests(backend)
             rows = await self._read_rows(backend.name)
-            for key in list(backend.retiring):
-                await self._retire_server(backend, key, rows[backend.name, key.name])
+            for key in list(backend.draining):
+                await self._remove_server_if_drained(backend, key, rows[backend.name, key.name])
             if backend.name in self.maps[HOLDING_MAP].entries:
                 await self._hold(backend)
             if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW][_OPEN_REQUESTS] == "0":
@@ -376,19 +376,19 @@ class Driver:
                 self.free.append(backend.name)
         if (remaining := self._targets(service_id)) != targets:
             await self._network.set_route_targets(service_id, remaining)
-        if not any(backend.retiring or backend.removed_at_s for backend in backends.values()):
-            self.retiring.discard(service_id)
+        if not any(backend.draining or backend.removed_at_s for backend in backends.values()):
+            self.draining.discard(service_id)
         if not backends:
             self._by_service.pop(service_id, None)
 
-    async def _retire_server(self, backend: Backend, key: ServerKey, row: Mapping[str, str]) -> None:
+    async def _remove_server_if_drained(self, backend: Backend, key: ServerKey, row: Mapping[str, str]) -> None:
         name = f"{backend.name}/{key.name}"
         if row[_OPEN_REQUESTS] == "0" and "deleted" in await self.api.ask(f"del server {name}"):
             self._report_final(backend, key, row)
             if FAILED_CALLS in row:
                 await self.api.ask(f"clear table {config.FAILED_CALLS_TABLE} key {name}")
             del backend.servers[key]
-            backend.retiring.remove(key)
+            backend.draining.remove(key)
             self._counted.pop((backend.name, key.name), None)
         elif row[_OPEN_REQUESTS] != "0" and await self._has_drained(backend, key, int(row[_OPEN_REQUESTS])):
             await self.api.do(f"shutdown sessions server {name}")

@@ -38,7 +38,7 @@ from orch_support.waiting import until_tick_s, wait_for_event
 
 log = loggers.get("ingress")
 _CHECK_S: Final = 2.0
-_RETIRE_S: Final = 0.2
+_DRAIN_CHECK_S: Final = 0.2
 
 
 class Ingress:
@@ -226,8 +226,8 @@ class Ingress:
         self._has_failed = False
         if not self._wake.is_set():  # Changes that arrived during this round need another.
             self._applied.set()
-        is_retiring = self._driver is not None and self._driver.retiring
-        return _RETIRE_S if is_retiring else self._check_at_s - time.monotonic()
+        is_draining = self._driver is not None and self._driver.draining
+        return _DRAIN_CHECK_S if is_draining else self._check_at_s - time.monotonic()
 
     def _routes(self, service_id: str) -> dict[RouteKey, Route]:
         assigned = self._assigned()
@@ -313,8 +313,8 @@ class Ingress:
         driver.save()  # before any address is given up
         if ingress is not None:
             await self._network.release_sources()
-        for service_id in list(driver.retiring):
-            await driver.retire(service_id)
+        for service_id in list(driver.draining):
+            await driver.remove_drained(service_id)
         return True
 
     def _lost_routes(self, service_id: str) -> set[str]:

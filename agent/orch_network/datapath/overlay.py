@@ -47,8 +47,8 @@ class Overlay:
         self._families = families
         self.remotes = Remotes()
         self.index = 0
-        self._retired_routes: dict[bytes, bytes] = {}
-        self._retired_nodes: set[bytes] = set()
+        self._stale_routes: dict[bytes, bytes] = {}
+        self._stale_nodes: set[bytes] = set()
         self.configure(network)
 
     def configure(self, network: Network) -> None:
@@ -87,23 +87,23 @@ class Overlay:
                 requests.append(rt.replace_route(self._route(address, node)))
         return requests
 
-    def retire_routes(self, delta: RouteDelta) -> None:
+    def mark_routes_stale(self, delta: RouteDelta) -> None:
         """Marks the routes to removed tasks for later deletion. Load balancers may still use them briefly."""
-        self._retired_routes.update(delta.routes_removed)
-        self._retired_nodes |= delta.nodes_removed
+        self._stale_routes.update(delta.routes_removed)
+        self._stale_nodes |= delta.nodes_removed
 
     @property
-    def retired(self) -> Collection[bytes]:
+    def stale_addresses(self) -> Collection[bytes]:
         """The addresses of removed remote tasks whose routes have not been deleted yet."""
-        return self._retired_routes.keys()
+        return self._stale_routes.keys()
 
-    def delete_retired_routes(self) -> list[Request]:
+    def delete_stale_routes(self) -> list[Request]:
         """Returns the requests that delete the entries of removed tasks and unused nodes."""
-        # An address or a node may have come back into use since it was retired.
-        routes = {address: node for address, node in self._retired_routes.items() if address not in self.remotes.routes}
-        nodes = [node for node in self._retired_nodes if node not in self.remotes.nodes]
-        self._retired_routes = {}
-        self._retired_nodes = set()
+        # An address or a node may have come back into use since it was marked as stale.
+        routes = {address: node for address, node in self._stale_routes.items() if address not in self.remotes.routes}
+        nodes = [node for node in self._stale_nodes if node not in self.remotes.nodes]
+        self._stale_routes = {}
+        self._stale_nodes = set()
         if not self.index:
             return []
         requests = [rt.delete_route(self._route(address, node)) for address, node in routes.items()]
@@ -119,13 +119,13 @@ class Overlay:
         return [rt.replace_route(self._route(address, node))] if node is not None and self.index else []
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
-    # The entries are those of the time of the call, but are built as they are read. They include retired ones.
+    # The entries are those of the time of the call, but are built as they are read. They include stale ones.
     def _nodes(self) -> set[bytes]:
-        return self._retired_nodes.union(self.remotes.nodes) if self.index else set()
+        return self._stale_nodes.union(self.remotes.nodes) if self.index else set()
 
     def desired_routes(self, local: Container[bytes]) -> Iterator[rt.Route]:
         """Returns the routes that the device should have."""
-        routes = (self._retired_routes | self.remotes.routes) if self.index else {}
+        routes = (self._stale_routes | self.remotes.routes) if self.index else {}
         to_tasks = (self._route(address, node) for address, node in routes.items() if address not in local)
         return chain(chain.from_iterable(map(self._reply_routes, self._nodes())), to_tasks)
 

@@ -330,7 +330,7 @@ class Router:
     def _change_routes(self, delta: RouteDelta) -> None:
         if any((delta.routes_set, delta.routes_removed, delta.nodes_added, delta.nodes_removed)):
             self._routing.invalidate()
-        self.overlay.retire_routes(delta)
+        self.overlay.mark_routes_stale(delta)
         self.on_nodes_changed(delta.nodes_added, delta.nodes_removed)
         self._link.execute(self.overlay.add_routes(delta, self.task_of_address))
 
@@ -355,7 +355,7 @@ class Router:
         This runs shortly after the change, when published ports have been updated too. A client that is still
         connecting then retransmits and reaches another backend instead of getting "no route to host".
         """
-        released = self._released_addresses.union(self.overlay.retired)
+        released = self._released_addresses.union(self.overlay.stale_addresses)
         # An address may already belong to a new task, here or on another node.
         removed = released.difference(self.task_of_address).difference(self.overlay.remotes.routes)
         self._released_addresses.clear()
@@ -363,7 +363,7 @@ class Router:
             (state, state.flush_stale_flows(removed, spare_unanswered=spare_unanswered)) for state in self.family_states
         ]
         if not any(result.spared for _, result in flushed):
-            self._link.execute(self.overlay.delete_retired_routes())
+            self._link.execute(self.overlay.delete_stale_routes())
         return flushed
 
     def oversubscribed_vips(self) -> list[str]:
@@ -380,8 +380,8 @@ class Router:
 
         Without ``tables``, it relies on `check_tables`, unless something else needs repair.
         """
-        self._released_addresses.update(self.overlay.retired)
-        self._link.execute(self.overlay.delete_retired_routes())
+        self._released_addresses.update(self.overlay.stale_addresses)
+        self._link.execute(self.overlay.delete_stale_routes())
         repairs: list[tuple[str, str]] = []
         if not namespaces.is_namespace(self.path):
             netns.release(self.path)

@@ -84,8 +84,8 @@ def _task_notes(service: Service, counted: TaskCounts) -> Iterator[str]:
             yield f"{counted.up_to_date} up to date"
         if service.idle_since_unix_ms:
             yield "idle"
-    if service.is_retiring:
-        yield "retiring"
+    if service.is_pending_removal:
+        yield "pending removal"
     if counted.stopping:
         yield f"{counted.stopping} stopping"
     if counted.unreachable:

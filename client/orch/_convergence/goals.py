@@ -60,8 +60,8 @@ class Goal:
         ]
         removed = [each for each in state.services.values() if self._removed & {each.id, each.stack_id}]
         if removed and not _is_about_to_succeed(state, found):
-            # A retiring service stays until the release has succeeded, so waiting for it would only time out.
-            removed = [each for each in removed if each.pending_delete or not each.is_retiring]
+            # A service pending removal stays until the release has succeeded, so waiting for it would only time out.
+            removed = [each for each in removed if each.pending_delete or not each.is_pending_removal]
         found += [evaluate_removal(service, state.tasks_of(service.id), state.down) for service in removed]
         return sorted(found, key=lambda each: each.name)
 
@@ -244,7 +244,7 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
 
 
 def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) -> bool:
-    """Returns whether the leader will remove the retiring services of a stack without further help."""
+    """Returns whether the leader will remove a stack's pruned services without further help."""
     phases = {service.rollout_phase for service in state.services.values() if is_in_release(service)}
     has_converged = all(each.status is ServiceConvergence.CONVERGED for each in awaited)
     return has_converged and phases <= {ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED}

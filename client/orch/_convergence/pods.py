@@ -20,7 +20,7 @@ def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Ser
     specs = {each.spec.annotations.name: each.spec for each in services if not each.pending_delete}
     main_names = {name: [name, *target_chain(spec, specs)][-1] for name, spec in specs.items()}
     pods = {main_names[name] for name in names if name in main_names}
-    staying = (each for each in services if not each.is_retiring or each.spec.annotations.name in names)
+    staying = (each for each in services if not each.is_pending_removal or each.spec.annotations.name in names)
     return [each for each in staying if main_names.get(each.spec.annotations.name) in pods]
 
 

@@ -106,7 +106,7 @@ def request_failure(service: Service) -> str:
 
 def is_leaving(service: Service) -> bool:
     """Returns whether a service is being removed, or will be once its stack's release has succeeded."""
-    return service.pending_delete or service.is_retiring
+    return service.pending_delete or service.is_pending_removal
 
 
 def is_in_release(service: Service) -> bool:

@@ -285,7 +285,11 @@ def _state(snapshot: Snapshot, task: Task) -> str:
 def _service_state(snapshot: Snapshot, service: Service) -> str:
     running = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down).running
     if is_leaving(service):
-        return "is being removed" if service.pending_delete else "is retiring until its stack's release has succeeded"
+        return (
+            "is being removed"
+            if service.pending_delete
+            else "is pending removal until its stack's release has succeeded"
+        )
     if service.is_skipped:
         return "counts as completed: a rollback has restored it without running it again"
     if is_dormant(service):

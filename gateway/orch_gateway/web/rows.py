@@ -286,7 +286,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "main_service": sidecar_target(spec.task),
         "canRollBack": can_roll_back(service),
         "removing": service.pending_delete,
-        "retiring": service.is_retiring,
+        "pendingRemoval": service.is_pending_removal,
         "cpuLimit": resources.limits.nano_cpus / 1e9,
         "memoryLimit": resources.limits.memory_bytes,
         "cpuReserved": resources.reservations.nano_cpus / 1e9,

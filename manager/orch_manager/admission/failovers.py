@@ -38,7 +38,9 @@ def check_fence(reader: StoreReader, service: Service, what: str) -> None:
     """
     if not fence_bypass(service.spec.task.container) and not service.spec.task.container.mounts:
         return  # it neither needs a fence nor endangers one
-    members = [each for each in pod_services(reader, service) if not each.pending_delete and not each.is_retiring]
+    members = [
+        each for each in pod_services(reader, service) if not each.pending_delete and not each.is_pending_removal
+    ]
     leased = {member.id: _leased_volumes(reader, member) for member in members}
     volume = min((name for names in leased.values() for name in names), default="")
     if not volume:

@@ -65,7 +65,7 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
 
 
 def _is_lasting(service: Service) -> bool:
-    return not service.pending_delete and not service.is_retiring
+    return not service.pending_delete and not service.is_pending_removal
 
 
 def _check_change(reader: StoreReader, record: Volume, volumes: list[str], what: str) -> None:

@@ -89,7 +89,7 @@ def write_spec(
     written = [with_new_spec(current, new, now_ms, is_rollback=rollback) for new, current in members if current]
     edited = written[0]
     if is_given_up(transaction, service):
-        edited.is_retiring = False  # an update tries it again
+        edited.is_pending_removal = False  # an update tries it again
     if is_done and not run_jobs:
         skip_run(edited, now_ms)
         warnings.append(f"{name_of(service)} is {NOT_RUN}")

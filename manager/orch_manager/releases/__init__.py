@@ -6,7 +6,7 @@
 - `first_batch` says when a new revision may spread.
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `pods` and `pod_revisions` give a pod one rollout.
-- `routes_and_ports` keeps and moves routes and ports, and `retirement` removes pruned services last.
+- `routes_and_ports` keeps and moves routes and ports, and `pending_removal` removes pruned services last.
 - `stack_releases` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
 - `service_phases`, `http_errors` and `stack_phases` store the rollout status.
 """

@@ -110,11 +110,11 @@ def _has_done_its_work(service: Service) -> bool:
 
 
 def is_abandoned(service: Service) -> bool:
-    """Returns whether a wait is that of a retiring service's new revision.
+    """Returns whether a wait is that of a new revision whose service is pending removal.
 
     It stays: the migration may be pruned too.
     """
-    return service.is_retiring and not is_stable(service) and not service.wait.accepts_stable
+    return service.is_pending_removal and not is_stable(service) and not service.wait.accepts_stable
 
 
 def is_stranded(service: Service, rolled_back: Service) -> bool:

@@ -45,7 +45,7 @@ def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
             return revision
     # The pods of a replaced revision serve until their successors do. A sidecar that came later was never in them.
     was_in_pod = sidecar_target(sidecar.previous.spec.task) == target.service_name
-    if was_in_pod and has_fallback(sidecar) and not sidecar.is_retiring:
+    if was_in_pod and has_fallback(sidecar) and not sidecar.is_pending_removal:
         return sidecar.previous
     return None
 
@@ -96,7 +96,7 @@ def added_sidecars(reader: StoreReader, service: Service) -> list[Service]:
 def as_given_up(sidecar: Service) -> Service:
     """Returns a copy of one of the `added_sidecars` after a rollback. It runs while the new revision's pods do."""
     edited = copy_of(sidecar)
-    edited.is_retiring = bool(sidecar.stack_id)  # only a stack's release ends a retirement
+    edited.is_pending_removal = bool(sidecar.stack_id)  # only a stack's release completes a pending removal
     return edited
 
 

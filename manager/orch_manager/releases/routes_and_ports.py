@@ -406,8 +406,8 @@ class RouteAndPortMover:
 
     def __init__(self, leader_for_ms: Callable[[], int]) -> None:
         self._leader_for_ms = leader_for_ms
-        #: The groups in which a service lists routes and ports or retires. A group is a stack, or a service outside
-        #: any.
+        #: The groups in which a service lists routes and ports or is pending removal. A group is a stack, or a service
+        #: outside any.
         self._watched: set[str] = set()
         #: The groups with a pending route or port, each with when one may become ready. Only there do tasks matter.
         self._moving: dict[str, int | None] = {}
@@ -427,7 +427,7 @@ class RouteAndPortMover:
             self._dirty.add(item.stack_id)
         elif kind is Service and isinstance(item, Service):
             group_id = item.stack_id or object_id
-            if item.routes_and_ports or item.is_retiring:
+            if item.routes_and_ports or item.is_pending_removal:
                 self._watched.add(group_id)
             if group_id in self._watched:
                 self._dirty.add(group_id)
@@ -445,7 +445,7 @@ class RouteAndPortMover:
             single = transaction.get(Service, group_id)
             services = [single] if single and not single.stack_id else transaction.find(Service, stack_id=group_id)
             self._moving.pop(group_id, None)
-            concerned = next((each for each in services if each.routes_and_ports or each.is_retiring), None)
+            concerned = next((each for each in services if each.routes_and_ports or each.is_pending_removal), None)
             if concerned is None:
                 self._watched.discard(group_id)
             else:

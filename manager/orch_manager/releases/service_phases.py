@@ -38,7 +38,7 @@ def needs_evaluation(reader: StoreReader, service: Service) -> bool:
     if is_standalone(service) or (is_stopped(service) and not service.is_skipped):
         return False
     has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
-    return not has_worked or (not service.is_retiring and is_being_evaluated(reader, service.stack_id))
+    return not has_worked or (not service.is_pending_removal and is_being_evaluated(reader, service.stack_id))
 
 
 def record_rollout_status(
@@ -120,7 +120,7 @@ def _displaces_others(reader: StoreReader, service: Service) -> bool:
     if not service.stack_id:
         return False
     for other in reader.find(Service, stack_id=service.stack_id):
-        if other.is_retiring or any(each.is_moving for each in other.routes_and_ports):
+        if other.is_pending_removal or any(each.is_moving for each in other.routes_and_ports):
             return True
     return False
 
@@ -140,7 +140,7 @@ def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:
     """Returns whether a new global service has no node, and its success would remove services that still serve."""
     if not is_global(service) or desired_tasks(service) != 0 or service.HasField("stable_revision"):
         return False
-    return any(other.is_retiring for other in reader.find(Service, stack_id=service.stack_id))
+    return any(other.is_pending_removal for other in reader.find(Service, stack_id=service.stack_id))
 
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.releases.atomic import is_open, only_awaits_promotion
+from orch_manager.releases.pending_removal import finish_pending_removals
 from orch_manager.releases.pods import is_given_up
-from orch_manager.releases.retirement import remove_retiring
 from orch_manager.state.faults import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -71,10 +71,10 @@ class StackPhaseRecorder:
             stack = copy_of(stack)
             stack.current.atomic.deadline_unix_ms = 0
             transaction.stage(stack)
-        # After a user has removed or rolled back a service, the retiring ones stay until the next deploy.
-        if stack.current.keeps_retiring:
+        # After a user has removed or rolled back a service, those pending removal stay until the next deploy.
+        if stack.current.keeps_pending_removals:
             services = [service for service in services if is_given_up(transaction, service)]
-        if phase == objects.ROLLOUT_PHASE_SUCCEEDED and not remove_retiring(transaction, services):
+        if phase == objects.ROLLOUT_PHASE_SUCCEEDED and not finish_pending_removals(transaction, services):
             self._dirty[stack.id] = None  # success is final, so it is stored only after the last removal
         else:
             set_phase(transaction, stack, phase)

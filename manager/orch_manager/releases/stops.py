@@ -122,7 +122,7 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
             edited.wait.service = unmet.service
             edited.wait.message = unmet.message
             return edited
-    if service.is_retiring and _is_release_on_its_way(reader, service, find):
+    if service.is_pending_removal and _is_release_on_its_way(reader, service, find):
         edited.wait.service = ""
         edited.wait.message = "waits for the release that removes it"
     elif is_stable(service):

@@ -389,7 +389,9 @@ def _is_check_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
 
 def _certificate_id(services: Sequence[Service], host: str) -> str:
     """Returns the secret that a host's routes name, if any. A route that is leaving has the lower priority."""
-    declared = [route for service in services if not service.is_retiring for route in service.spec.endpoint.routes]
+    declared = [
+        route for service in services if not service.is_pending_removal for route in service.spec.endpoint.routes
+    ]
     held = [route for service in services for route in held_routes(service)]
     return next((route.certificate_id for route in declared + held if route.host == host and route.certificate_id), "")
 
@@ -400,7 +402,7 @@ def _routing(service: StoreObject | None) -> object:
         return None
     return (
         service.pending_delete,
-        service.is_retiring,
+        service.is_pending_removal,
         [(route.host, route.certificate_id) for route in held_routes(service)],
     )
 

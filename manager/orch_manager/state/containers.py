@@ -60,7 +60,7 @@ def taken_ports(
 def _ports_given_up(service: Service, replaced: Collection[str]) -> set[HostPort]:
     kept = set(map(host_port_of, ports_among(service.routes_and_ports)))
     declared = set(map(host_port_of, service.spec.endpoint.ports))
-    if service.is_retiring or service.spec.annotations.name in replaced:
+    if service.is_pending_removal or service.spec.annotations.name in replaced:
         return kept | declared
     return kept - declared
 

@@ -55,10 +55,10 @@ def member_examples(reader: StoreReader, task: Task) -> Iterator[Task]:
 def running_members(reader: StoreReader, main: Service) -> list[Service]:
     """Returns the services of a pod, like `pod_services`.
 
-    A retiring main service also keeps the sidecars that its replacement has taken over.
+    A main service pending removal also keeps the sidecars that its replacement has taken over.
     """
     members = pod_services(reader, main)
-    if not any(each.is_retiring for each in members):
+    if not any(each.is_pending_removal for each in members):
         return members
     stack = reader.find(Service, stack_id=main.stack_id)
     for member in members:

@@ -75,7 +75,7 @@ class Claims:
             if service.pending_delete or name in skipped:
                 continue
             for route in service.spec.endpoint.routes:
-                self.add(Claim(route_owner(reader, service), name, route, is_leaving=service.is_retiring))
+                self.add(Claim(route_owner(reader, service), name, route, is_leaving=service.is_pending_removal))
             for route in routes_among(service.routes_and_ports):
                 self.add(Claim(route_owner(reader, service), name, route, is_leaving=True))
 

@@ -199,7 +199,12 @@ def _facts(service: Service | None) -> object:
     routes = held_routes(service)
     if not routes and not service.protected_hosts:
         return None
-    roles = len(service.spec.endpoint.routes), served_routes(service), service.pending_delete, service.is_retiring
+    roles = (
+        len(service.spec.endpoint.routes),
+        served_routes(service),
+        service.pending_delete,
+        service.is_pending_removal,
+    )
     return routes, roles, dict(service.protected_hosts), list(service.wildcard_served_hosts), owner_key(service)
 
 

@@ -205,7 +205,7 @@ async def test_counters(harness: Harness) -> None:
 
 
 @with_harness()
-async def test_retiring(harness: Harness) -> None:
+async def test_draining(harness: Harness) -> None:
     """A task that leaves finishes its request and then has no connection, also if the agent restarts meanwhile."""
     await harness.assign("web", SHOP, tasks=["old"])
     worker, client = await harness.worker(), await harness.connect("shop.test")

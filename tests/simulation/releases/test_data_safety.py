@@ -77,7 +77,7 @@ def test_a_pruned_service_stops_first_only_for_what_cannot_be_shared(old: str, n
         async with deployed(stack(blue)) as cluster:
             response = await cluster.manager.control.stacks.apply(ApplyStackRequest(spec=stack(green), prune=True))
             await asyncio.sleep(15)
-            assert any((reason or "retiring") in change.remark for change in response.changes)
+            assert any((reason or "pending removal") in change.remark for change in response.changes)
             assert running(cluster, "blue") == ([] if reason else [[]])
             await roll_back(cluster, 1)
             assert running(cluster, "blue") == [[]]
@@ -105,7 +105,7 @@ def test_a_rollback_starts_a_server_that_has_once_exited(*, of_stack: bool, is_s
     run(scenario())
 
 
-def test_a_retiring_service_does_not_start_its_new_revision() -> None:
+def test_a_service_pending_removal_does_not_start_its_new_revision() -> None:
     """The migration that the new revision has waited for is pruned too, and has never run."""
 
     async def scenario() -> None:

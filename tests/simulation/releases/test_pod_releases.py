@@ -147,7 +147,7 @@ async def test_an_added_sidecar_stays_in_the_canary(world: Pods) -> None:
 
 
 @simulated
-async def test_an_automatic_rollback_retires_an_added_sidecar(world: Pods) -> None:
+async def test_an_automatic_rollback_leaves_an_added_sidecar_pending_removal(world: Pods) -> None:
     """It keeps its logs and hinders no command. The next deploy tries it again, or removes it."""
     await world.release(web=web(1))
     for _ in range(2):
@@ -155,7 +155,7 @@ async def test_an_automatic_rollback_retires_an_added_sidecar(world: Pods) -> No
         assert await world.release(web=web(2, action="rollback"), side=side(2, "crashes") | CHECKED) == "failed"
         assert [each.role for each in world.facts.started if each.release == 2] == ["site", "sidecar"]
         assert await world.command("scale", "web", 4) == "done"
-        assert (await world.api.services.get("shop_side")).is_retiring
+        assert (await world.api.services.get("shop_side")).is_pending_removal
     assert await world.release(web=web(2)) == "done"
     assert world.pods == ["2"] * 3
     assert len(await world.api.services.list()) == 1
@@ -172,4 +172,4 @@ async def test_an_update_takes_back_an_added_sidecar(world: Pods) -> None:
     await world.api.services.update(sidecar, sidecar.spec)
     await world.settle()
     assert world.pods == ["12"] * 3
-    assert not (await world.api.services.get("shop_side")).is_retiring
+    assert not (await world.api.services.get("shop_side")).is_pending_removal

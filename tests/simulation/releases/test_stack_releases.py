@@ -48,7 +48,7 @@ def names(cluster: Cluster) -> set[str]:
     return {each.spec.annotations.name for each in cluster.store.all(Service)}
 
 
-def test_a_retiring_service_outlives_the_failed_new_service() -> None:
+def test_a_service_pending_removal_outlives_the_failed_new_service() -> None:
     """It heals with its pruned secret and network, and a rollback takes it back with its tasks."""
 
     async def scenario() -> None:
@@ -59,9 +59,9 @@ def test_a_retiring_service_outlives_the_failed_new_service() -> None:
             await cluster.manager.control.objects.remove(RemoveRequest(kind=OBJECT_KIND_SERVICE, reference="shop_site"))
             await asyncio.sleep(15)
             tasks = cluster.running()
-            assert (cluster.web.is_retiring, len(tasks), cluster.counts()) == (True, 3, [2, 1, 1])
+            assert (cluster.web.is_pending_removal, len(tasks), cluster.counts()) == (True, 3, [2, 1, 1])
             await roll_back(cluster, 1)
-            assert (cluster.web.is_retiring, cluster.running()) == (False, tasks)
+            assert (cluster.web.is_pending_removal, cluster.running()) == (False, tasks)
 
     run(scenario())
 

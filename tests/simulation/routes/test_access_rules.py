@@ -42,7 +42,7 @@ def in_force(world: World) -> HostAccessRules:
     services = holders(world.cluster.store, "a.test")
     first, *others = (service.protected_hosts.get("a.test", HostAccessRules()) for service in services)
     assert all(other == first for other in others)
-    routes = (route for service in services if not service.is_retiring for route in service.spec.endpoint.routes)
+    routes = (route for service in services if not service.is_pending_removal for route in service.spec.endpoint.routes)
     assert all(
         route.access_rules == first.access_rules for route in routes if (route.host, route.path) == ("a.test", "")
     )

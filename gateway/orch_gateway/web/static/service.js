@@ -27,7 +27,7 @@ export function replicaCount(service) {
 /** What a service is doing besides running, or an empty string. */
 export function serviceNote(service) {
   if (service.removing) return "being removed";
-  if (service.retiring) return "retiring: it runs until the release has succeeded";
+  if (service.pendingRemoval) return "pending removal: it runs until the release has succeeded";
   if (service.isStopped) return currentTasks(service).length ? "stopping" : "stopped";
   if (service.startCommand) return `stopped until ${service.startCommand}`;
   if (service.dormantReplicas) return "idle until the next request";

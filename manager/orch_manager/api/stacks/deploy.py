@@ -335,7 +335,7 @@ class DeploymentPlanner:
         repeats_one_shot = self._is_restored_work(spec, current) and not is_job(current) and not self._is_retry
         if repeats_one_shot or restarts_with(spec.depends_on, self._replaced):
             spec.task.force_update += 1
-        if current.is_retiring:
+        if current.is_pending_removal:
             self._take_back(current, spec)
         elif current.spec == spec:
             self._keep_service(current)
@@ -417,9 +417,9 @@ class DeploymentPlanner:
         spec.task.force_update = (current or Service()).spec.task.force_update
         if current is None:
             skip_run(self._create_service(spec), self._now_ms)
-        elif current.spec != spec or current.is_retiring:
+        elif current.spec != spec or current.is_pending_removal:
             edited = with_new_spec(current, spec, self._now_ms, is_rollback=True)
-            edited.is_retiring = False
+            edited.is_pending_removal = False
             edited.ClearField("update_status")
             skip_run(edited, self._now_ms)
             self._result.updates.append(edited)
@@ -443,16 +443,16 @@ class DeploymentPlanner:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         self._result.changes[-1].remark = NOT_RUN
 
-    def _take_back(self, retiring: Service, spec: ServiceSpec) -> None:
-        service = copy_of(retiring)
-        service.is_retiring = False
+    def _take_back(self, pruned: Service, spec: ServiceSpec) -> None:
+        service = copy_of(pruned)
+        service.is_pending_removal = False
         if service.spec == spec:
             self._review(service)
             self._result.updates.append(service)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, service)
         else:
             self._change_service(service, spec)
-        self._result.changes[-1].remark = "no longer retiring"
+        self._result.changes[-1].remark = "no longer pending removal"
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
@@ -510,7 +510,7 @@ class DeploymentPlanner:
         return undeclared
 
     def _is_pruned(self, undeclared: Service) -> bool:
-        if undeclared.is_retiring:
+        if undeclared.is_pending_removal:
             return True
         return self._request.prune and name_of(undeclared) not in self._request.inactive_services
 

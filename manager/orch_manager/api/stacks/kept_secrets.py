@@ -23,7 +23,9 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
     certified = {
         route.host: route
         # A new service's certificate comes last, and wins.
-        for service in sorted(reader.find(Service, stack_id=stack_id), key=lambda service: not service.is_retiring)
+        for service in sorted(
+            reader.find(Service, stack_id=stack_id), key=lambda service: not service.is_pending_removal
+        )
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete
     }

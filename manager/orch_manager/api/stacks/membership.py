@@ -138,12 +138,12 @@ class StackMembership:
             release.message = _ROLLBACK_MESSAGE if request.is_rollback else _MESSAGE
             release.is_service_rollback = request.is_rollback
             release.is_piecemeal = True
-            release.keeps_retiring = stack.current.keeps_retiring
+            release.keeps_pending_removals = stack.current.keeps_pending_removals
             push_release(transaction, stack, release)
         # A release that a user has partly undone must not remove the services that it was meant to replace.
         is_undone = new is None or (isinstance(new, Service) and new.update_status.state in ROLLBACK_STATES)
         if is_undone and isinstance(old, Service) and is_in_release(old):
-            stack.current.keeps_retiring = True
+            stack.current.keeps_pending_removals = True
         stack.current.deployed_at_unix_ms = now_ms
         if stack.current.phase != ROLLOUT_PHASE_ROLLED_BACK:
             stack.current.ClearField("phase")

@@ -1,4 +1,4 @@
-"""Adds the removal of services to a deploy. `releases.retirement` has the rules."""
+"""Adds the removal of services to a deploy. `releases.pending_removal` has the rules."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from orch_manager.admission.quotas import check_quotas
 from orch_manager.api.stacks.changes import route_changes
 from orch_manager.api.stacks.dry_run import DryRun
 from orch_manager.api.stacks.parts import Deployment
-from orch_manager.releases.retirement import as_removed, is_worth_keeping, stop_first_reasons
+from orch_manager.releases.pending_removal import as_removed, is_worth_keeping, stop_first_reasons
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE
@@ -19,34 +19,39 @@ from orch_rpc.errors import PolicyRefusal
 def prune_services(
     reader: StoreReader, stack: Stack, pruned: Sequence[Service], result: Deployment, now_ms: int
 ) -> None:
-    """Retires or removes each pruned service. `result` already has the other services of the deploy."""
+    """Removes each pruned service, or marks it as pending removal.
+
+    `result` already has the other services of the deploy.
+    """
     written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
     useful = [service for service in pruned if is_worth_keeping(reader, service)]
     if not any(service.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS for service in written):
         # This deploy tries nothing new, but it may repeat one that has not succeeded.
         is_open = stack.current.phase != ROLLOUT_PHASE_SUCCEEDED
-        useful = [service for service in useful if service.is_retiring and is_open]
+        useful = [service for service in useful if service.is_pending_removal and is_open]
     reasons = stop_first_reasons(reader, useful, written)
-    retiring = {service.id: service for service in useful if service.id not in reasons}
-    removed = [as_removed(service, now_ms) for service in pruned if service.id not in retiring]
-    reason = _lack_of_room(reader, [*removed, *written], [*retiring.values()], now_ms) if retiring else ""
+    pending_removal = {service.id: service for service in useful if service.id not in reasons}
+    removed = [as_removed(service, now_ms) for service in pruned if service.id not in pending_removal]
+    reason = _lack_of_room(reader, [*removed, *written], [*pending_removal.values()], now_ms) if pending_removal else ""
     if reason:
-        reasons |= dict.fromkeys(retiring, reason)
-        retiring = {}
+        reasons |= dict.fromkeys(pending_removal, reason)
+        pending_removal = {}
     for service in pruned:
-        edited = copy_of(service) if service.id in retiring else as_removed(service, now_ms)
-        edited.is_retiring = service.id in retiring
+        edited = copy_of(service) if service.id in pending_removal else as_removed(service, now_ms)
+        edited.is_pending_removal = service.id in pending_removal
         if edited != service:
             result.updates.append(edited)
         result.note(CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
-        if edited.is_retiring:
-            result.changes[-1].remark = "retiring: it runs until the release has succeeded"
+        if edited.is_pending_removal:
+            result.changes[-1].remark = "pending removal: it runs until the release has succeeded"
         elif service.id in reasons:
             result.changes[-1].remark = f"it stops first, because {reasons[service.id]}"
 
 
-def _lack_of_room(reader: StoreReader, written: Sequence[Service], retiring: Sequence[Service], now_ms: int) -> str:
-    """Returns why the written services do not fit beside the retiring ones, or an empty string."""
+def _lack_of_room(
+    reader: StoreReader, written: Sequence[Service], pending_removal: Sequence[Service], now_ms: int
+) -> str:
+    """Returns why the written services do not fit beside those pending removal, or an empty string."""
 
     def unplaced(services: Sequence[Service]) -> int:
         return sum(plan.unplaced for plan in DryRun(reader, services, [each.id for each in services], now_ms).plans())
@@ -55,10 +60,10 @@ def _lack_of_room(reader: StoreReader, written: Sequence[Service], retiring: Seq
         check_quotas(reader, written, "cannot keep the pruned services")
     except PolicyRefusal:
         return "the release needs its share of the team's quota"
-    tasks = (service.spec.task for service in retiring)
+    tasks = (service.spec.task for service in pending_removal)
     if not any(task.resources.reservations.ByteSize() or task.container.device_requests for task in tasks):
         return ""
     beside = unplaced(written)
-    if beside and unplaced([*(as_removed(service, now_ms) for service in retiring), *written]) < beside:
+    if beside and unplaced([*(as_removed(service, now_ms) for service in pending_removal), *written]) < beside:
         return "the release needs the resources that it has reserved"
     return ""

@@ -83,7 +83,7 @@ def _entries(release: StackRelease, item: Part) -> Any:
 def _add(reader: StoreReader, release: StackRelease, item: Part) -> None:
     if isinstance(item, Service) and is_standalone(item):
         return  # a container with the stack's label is not deployed, and not rolled back
-    if isinstance(item, Service) and item.is_retiring:
+    if isinstance(item, Service) and item.is_pending_removal:
         return
     _entries(release, item).append(declaration(reader, item))
     if isinstance(item, Secret | Config):

@@ -39,7 +39,7 @@ def write_stopped(request: SetStackStoppedRequest, what: str, transaction: Trans
             transaction.update(as_stopped(service, now_ms))
         elif is_stopped(service) and not request.stop:
             transaction.update(as_started(transaction, service, now_ms))
-        if request.stop or not service.is_retiring:  # the release that continues may remove it
+        if request.stop or not service.is_pending_removal:  # the release that continues may remove it
             response.services.append(name_of(service))
             if request.stop != is_stopped(service):
                 response.changed.append(name_of(service))

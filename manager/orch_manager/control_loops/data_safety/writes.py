@@ -43,7 +43,7 @@ def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[s
     before, after = Survey(reader), Survey(state)
     warnings: list[str] = []
     for service in services.values():
-        if needs_its_data(service) and not service.is_retiring:
+        if needs_its_data(service) and not service.is_pending_removal:
             old = reader.get(Service, service.id) or Service()
             # Scaling concerns only the slots that it adds.
             has_same_needs = _needs(reader, old) == _needs(state, service)

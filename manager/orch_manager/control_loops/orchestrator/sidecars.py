@@ -65,9 +65,9 @@ def missing_target(reader: StoreReader, service: Service) -> Wait | None:
         return None
     if target is None or target.pending_delete:
         message = f"waits for its main service {name}, which was removed: deploy both again, or remove this one"
-    elif service.is_retiring and is_given_up(reader, service):
+    elif service.is_pending_removal and is_given_up(reader, service):
         message = f"it came with a release of {name} that was rolled back"
-    elif pod_revision(target) != pod_revision(service) and not service.is_retiring:
+    elif pod_revision(target) != pod_revision(service) and not service.is_pending_removal:
         message = f"waits for its main service {name}, which was rolled back: deploy both again, or remove this one"
     else:
         return None
@@ -138,7 +138,7 @@ def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
     is_usable = target is not None and is_global(target) == is_global(context.service)
     tasks = reader.find(Task, service_id=target.id) if target and is_usable else ()
     former = None if keeps_sidecar_target(context.service) else target_service(reader, context.service.previous.spec)
-    if former is not None and former.is_retiring and former.team == context.service.team:
+    if former is not None and former.is_pending_removal and former.team == context.service.team:
         tasks = [*tasks, *reader.find(Task, service_id=former.id)]  # it serves until the new service has succeeded
     return pods.decide(context, tasks)
 

@@ -155,7 +155,8 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
             transaction.stage(with_automatic_rollback(transaction, sidecar, change.message, transaction.now_unix_ms))
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
         stack = transaction.get(Stack, service.stack_id)
-        if stack is not None and not service.is_retiring:  # a retiring service is not part of the current release
+        # A service pending removal is not part of the current release.
+        if stack is not None and not service.is_pending_removal:
             set_phase(transaction, stack, ROLLOUT_PHASE_ROLLED_BACK)
     else:
         edited = copy_of(current)

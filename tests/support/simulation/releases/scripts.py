@@ -132,7 +132,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(),
         Deploy("crashes", rename=True, atomic=True),
     ),
-    "rollback-takes-back-retiring-service": (
+    "rollback-takes-back-service-pending-removal": (
         Shape(failure_action="rollback"),
         Deploy(),
         Deploy("crashes", rename=True),
@@ -244,7 +244,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(hurry=True, new_port=True),
         RollBackStack(to=1),
     ),
-    "retiring-service-rolls-back-to-another-port": (
+    "service-pending-removal-rolls-back-to-another-port": (
         Shape(replicas=3, order="stop-first", failure_action="rollback", route=True, port=True, canary=True),
         Deploy(),
         Deploy("answers 500", new_port=True, hurry=True),
@@ -256,7 +256,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("crashes", new_port=True, hurry=True),
         Pause(),
     ),
-    "retiring-pod-outlives-its-sidecar": (
+    "pod-pending-removal-outlives-its-sidecar": (
         Shape(pod=True, migration="job", waits=False),
         Deploy(),
         Deploy(migration="fails", rename=True),

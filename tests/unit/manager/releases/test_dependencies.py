@@ -267,7 +267,7 @@ def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
 ) -> None:
     """The new service does not work, so nothing else would serve."""
     web = starting()
-    web.stack_id, web.is_retiring = "shop", True
+    web.stack_id, web.is_pending_removal = "shop", True
     state = state_of(web, Stack(id="shop", current={"phase": phase}))
     assert with_start_checked(state, web, lambda _name: None).HasField("wait") == waits
 

@@ -1,4 +1,4 @@
-"""Removal is the last step of a release: a pruned service retires, and goes when the release has succeeded."""
+"""Removal is the last step of a release: a pruned service is pending removal until the release has succeeded."""
 
 from __future__ import annotations
 
@@ -131,14 +131,14 @@ def as_removed(service: Service, now_ms: int) -> Service:
     """Returns a copy of a service whose tasks stop now."""
     edited = copy_of(service)
     edited.pending_delete = True
-    edited.is_retiring = False
+    edited.is_pending_removal = False
     note_last_route(edited, service, now_ms)
     return edited
 
 
-def remove_retiring(transaction: Transaction, services: Iterable[Service]) -> bool:
-    """Removes those of the services that are retiring. Returns whether the transaction has room left."""
+def finish_pending_removals(transaction: Transaction, services: Iterable[Service]) -> bool:
+    """Removes the services that are pending removal. Returns whether the transaction has room left."""
     for service in services:
-        if service.is_retiring and not service.pending_delete and transaction.has_room():
+        if service.is_pending_removal and not service.pending_delete and transaction.has_room():
             transaction.stage(as_removed(service, transaction.now_unix_ms))
     return transaction.has_room()
