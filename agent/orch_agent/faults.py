@@ -32,6 +32,6 @@ class FaultBoundary:
         now_s = time.monotonic()
         if not _LOGGED.delay_s(self.object_id, now_s):
             _LOGGED.charge(self.object_id, now_s)
-            _log.exception("object.faulted", error, id=self.object_id)
+            _log.exception("object.reconcile_error", error, id=self.object_id)
         self._guard.raise_if_cancelled(error)
         return True

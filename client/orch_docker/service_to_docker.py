@@ -74,9 +74,9 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
     elif is_scheduled(service):
         # Docker's client would otherwise wait for a run, which no change starts.
         document["UpdateStatus"] = {"State": "completed", "Message": "the job runs on its schedule"}
-    if service.fault:
+    if service.reconcile_error:
         # Docker's client stops waiting for a paused update, and prints its message.
-        document["UpdateStatus"] = {"State": "paused", "Message": service.fault}
+        document["UpdateStatus"] = {"State": "paused", "Message": service.reconcile_error}
     if is_job(service):
         started_ms = service.job_status.last_execution_unix_ms or service.meta.updated_at_unix_ms
         document["JobStatus"] = {

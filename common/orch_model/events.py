@@ -7,6 +7,7 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.reconcile_errors import RECONCILE_ERROR_ACTION, RECONCILE_ERROR_CLEARED_ACTION
 from orch_model.request_limits.kinds import as_size
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
@@ -110,7 +111,11 @@ def describe_event(event: ClusterEvent) -> str:
 
 def _what_happened(event: ClusterEvent) -> str:
     text = _PHRASES.get(event.action, event.action)
-    if event.kind == types.OBJECT_KIND_STACK and event.action not in ("removed", "faulted", "fault cleared"):
+    if event.kind == types.OBJECT_KIND_STACK and event.action not in (
+        "removed",
+        RECONCILE_ERROR_ACTION,
+        RECONCILE_ERROR_CLEARED_ACTION,
+    ):
         text = f"release {event.attributes.get(RELEASE_ATTRIBUTE)} {text}"
     node = event.attributes.get("node_name")
     if event.kind == types.OBJECT_KIND_TASK and node:

@@ -3040,7 +3040,7 @@ class ClusterInfoResponse(_message.Message):
     DATASTORE_TYPE_FIELD_NUMBER: _builtins.int
     DATASTORE_FIELD_NUMBER: _builtins.int
     UNUSABLE_COPIES_FIELD_NUMBER: _builtins.int
-    FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
+    NETWORKS_WITH_RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
     FAILOVER_TROUBLES_FIELD_NUMBER: _builtins.int
@@ -3097,7 +3097,7 @@ class ClusterInfoResponse(_message.Message):
         """
 
     @_builtins.property
-    def faulted_networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
+    def networks_with_reconcile_error(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
     @_builtins.property
     def volumes_without_usable_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes among unusable_copies that have no copy which their tasks could mount."""
@@ -3158,7 +3158,7 @@ class ClusterInfoResponse(_message.Message):
         datastore_type: _builtins.str = ...,
         datastore: Global___DatastoreInfo | None = ...,
         unusable_copies: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
-        faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
+        networks_with_reconcile_error: _abc.Iterable[_objects_pb2.Network] | None = ...,
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
         failover_troubles: _abc.Iterable[Global___FailoverTrouble] | None = ...,
@@ -3171,7 +3171,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -611,7 +611,7 @@ class Cluster(_message.Message):
     LOCAL_CA_PEM_FIELD_NUMBER: _builtins.int
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     ACME_EAB_ID_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
     UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
     FORMER_TEAMS_FIELD_NUMBER: _builtins.int
@@ -629,8 +629,8 @@ class Cluster(_message.Message):
     """The thumbprint of the ACME account's key (RFC 7638), with which nodes answer HTTP-01 challenges."""
     acme_eab_id: _builtins.str
     """The key ID of the external account that the ACME account is bound to. IssuerKeys has the key."""
-    fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    reconcile_error: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     upgrade_notes: _builtins.bytes
     """Unused, but the state of 0.2.0 may have it. It names the objects of teams, so it is never in responses."""
     backups_paused_since_unix_ms: _builtins.int
@@ -680,7 +680,7 @@ class Cluster(_message.Message):
         local_ca_pem: _builtins.bytes = ...,
         acme_thumbprint: _builtins.str = ...,
         acme_eab_id: _builtins.str = ...,
-        fault: _builtins.str = ...,
+        reconcile_error: _builtins.str = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
         upgrade_notes: _builtins.bytes = ...,
         former_teams: _abc.Iterable[_builtins.str] | None = ...,
@@ -688,7 +688,7 @@ class Cluster(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "reconcile_error", b"reconcile_error", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1064,14 +1064,14 @@ class Node(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     IMAGE_SOURCES_FIELD_NUMBER: _builtins.int
     AWAITS_REJOIN_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     """The current role, which converges to spec.desired_role."""
     awaits_rejoin: _builtins.bool
     """Its certificate is revoked. The next host that joins under its name replaces it, with its spec and its volumes."""
-    fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    reconcile_error: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1101,11 +1101,11 @@ class Node(_message.Message):
         role: _specs_pb2.NodeRole.ValueType = ...,
         image_sources: _abc.Iterable[_builtins.str] | None = ...,
         awaits_rejoin: _builtins.bool = ...,
-        fault: _builtins.str = ...,
+        reconcile_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_rejoin", b"awaits_rejoin", "certificate", b"certificate", "description", b"description", "fault", b"fault", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_rejoin", b"awaits_rejoin", "certificate", b"certificate", "description", b"description", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "reconcile_error", b"reconcile_error", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1293,7 +1293,7 @@ class Service(_message.Message):
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNROUTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
@@ -1334,8 +1334,8 @@ class Service(_message.Message):
     """Since when the service has been scaled to zero for lack of requests, or 0. Its spec keeps the replica count."""
     unrouted_at_unix_ms: _builtins.int
     """When it lost its last route, while the requests to that may still be in flight. Otherwise 0."""
-    fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    reconcile_error: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     has_completed: _builtins.bool
@@ -1423,7 +1423,7 @@ class Service(_message.Message):
         idle_since_unix_ms: _builtins.int = ...,
         unrouted_at_unix_ms: _builtins.int = ...,
         autoscale: Global___AutoscaleStatus | None = ...,
-        fault: _builtins.str = ...,
+        reconcile_error: _builtins.str = ...,
         team: _builtins.str = ...,
         has_completed: _builtins.bool = ...,
         is_skipped: _builtins.bool = ...,
@@ -1435,7 +1435,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "evaluation", b"evaluation", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "fault", b"fault", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2354,15 +2354,15 @@ class Stack(_message.Message):
     CURRENT_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
-    fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    reconcile_error: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     stopped_since_unix_ms: _builtins.int
@@ -2390,14 +2390,14 @@ class Stack(_message.Message):
         current: Global___StackRelease | None = ...,
         history: _abc.Iterable[Global___StackRelease] | None = ...,
         pending_delete: _builtins.bool = ...,
-        fault: _builtins.str = ...,
+        reconcile_error: _builtins.str = ...,
         team: _builtins.str = ...,
         stopped_since_unix_ms: _builtins.int = ...,
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2449,7 +2449,7 @@ class Network(_message.Message):
     STACK_ID_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     FORMERLY_SHARED_WITH_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -2459,8 +2459,8 @@ class Network(_message.Message):
     pending_delete: _builtins.bool
     data_path_port: _builtins.int
     """The cluster's VXLAN port, or 0 for the default."""
-    fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    reconcile_error: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     @_builtins.property
@@ -2486,13 +2486,13 @@ class Network(_message.Message):
         stack_id: _builtins.str = ...,
         pending_delete: _builtins.bool = ...,
         data_path_port: _builtins.int = ...,
-        fault: _builtins.str = ...,
+        reconcile_error: _builtins.str = ...,
         formerly_shared_with: _abc.Iterable[_builtins.str] | None = ...,
         team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ipam", b"ipam", "meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "spec", b"spec", "stack_id", b"stack_id", "team", b"team", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "reconcile_error", b"reconcile_error", "spec", b"spec", "stack_id", b"stack_id", "team", b"team", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

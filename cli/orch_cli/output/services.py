@@ -50,9 +50,9 @@ def mode_name(service: Service) -> str:
 def replicas_text(service: Service, counted: TaskCounts) -> str:
     """Formats the REPLICAS column: ``2/3``, ``3/3 (1 up to date)``, or ``1/1 (3/5 completed)`` for a job."""
     running = counted.running
-    if is_stopped(service) and not service.fault:
+    if is_stopped(service) and not service.reconcile_error:
         return f"{running}/0 (stopped)"
-    if service.is_skipped and not service.fault:
+    if service.is_skipped and not service.reconcile_error:
         return f"{running}/0 (completed earlier)"
     suffix = "".join(f" ({remark})" for remark in _remarks(service, counted))
     if is_between_runs(service):
@@ -72,8 +72,8 @@ def _remarks(service: Service, counted: TaskCounts) -> Iterator[str]:
         yield f"max {limit} per node"
     if is_waiting(service):
         yield service.wait.message
-    if service.fault:
-        yield f"faulted: {service.fault}"
+    if service.reconcile_error:
+        yield f"reconcile error: {service.reconcile_error}"
 
 
 def _task_notes(service: Service, counted: TaskCounts) -> Iterator[str]:

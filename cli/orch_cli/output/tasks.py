@@ -243,19 +243,24 @@ def print_tasks(
     earlier: Iterable[Task] = (),
     services: Sequence[Service] = (),
 ) -> None:
-    """Prints the `task_rows`, after a row for each of the `services` that is faulted, since it may have no tasks."""
+    """Prints the `task_rows`, after a row for each of the `services` that has a reconcile error.
+
+    Such a service may have no tasks.
+    """
     rows = task_rows(
         tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier, services=services
     )
-    faulted = [] if arguments.quiet else [_fault_row(service) for service in services if service.fault]
-    print_listing(TASKS, faulted + rows, arguments)
+    error_rows = (
+        [] if arguments.quiet else [_reconcile_error_row(service) for service in services if service.reconcile_error]
+    )
+    print_listing(TASKS, error_rows + rows, arguments)
 
 
-def _fault_row(service: Service) -> dict[str, str]:
+def _reconcile_error_row(service: Service) -> dict[str, str]:
     return {
         **dict.fromkeys(TASKS.headers(), ""),
         "Name": service.spec.annotations.name,
         "Image": service.spec.task.container.image,
-        "CurrentState": "Faulted",
-        "Error": f'"{service.fault}"',
+        "CurrentState": "Reconcile error",
+        "Error": f'"{service.reconcile_error}"',
     }

@@ -315,8 +315,10 @@ class Container:
         def has_task() -> object:
             return self.task.id or self.service.spec.standalone_state == types.TASK_STATE_SHUTDOWN
 
-        await self.wait_until(lambda: has_task() or self.service.fault)
-        await self.wait_until(lambda: self.task.node_id or is_stuck() or self.service.fault, timeout_s=PATIENCE_S)
+        await self.wait_until(lambda: has_task() or self.service.reconcile_error)
+        await self.wait_until(
+            lambda: self.task.node_id or is_stuck() or self.service.reconcile_error, timeout_s=PATIENCE_S
+        )
         await self._wait_for_node(
             "start", lambda: not self.task.node_id or self.task.status.state >= types.TASK_STATE_READY
         )
@@ -328,7 +330,8 @@ class Container:
             return self._tasks.get(task_id, Task())
 
         await self._wait_for_node(
-            "start", lambda: task().status.container.started_at_unix_ms or has_ended(task()) or self.service.fault
+            "start",
+            lambda: task().status.container.started_at_unix_ms or has_ended(task()) or self.service.reconcile_error,
         )
         if not task().status.container.started_at_unix_ms:
             await self._kill()  # keeps the restart policy from retrying
@@ -340,7 +343,7 @@ class Container:
             await self._set_state(types.TASK_STATE_SHUTDOWN, "KILL", 0)
 
     def _failure(self, task: Task) -> ContainerNotStartedError:
-        reason = _without_supervisor_prefix(task.status.error) or self.service.fault
+        reason = _without_supervisor_prefix(task.status.error) or self.service.reconcile_error
         reason = reason or task.status.message or "it was removed"
         error = ContainerNotStartedError(f"cannot start container {self.name}", reason)
         error.exit_code = _exit_code_of(task)

@@ -67,9 +67,9 @@ _BY_UPDATE: Final = {
 
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
     """Returns the progress of a service, given all its tasks, including old ones, and the nodes that are down."""
-    if is_stopped(service) and not service.fault:
+    if is_stopped(service) and not service.reconcile_error:
         return _evaluate_stop(service, tasks, down)
-    if is_scheduled(service) and not service.fault:  # no change waits for its runs
+    if is_scheduled(service) and not service.reconcile_error:  # no change waits for its runs
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
         status = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
         progress = without_tasks(service.spec.annotations.name, status, describe_schedule(service))
@@ -78,8 +78,8 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
     if service.is_skipped and service.update_status.state not in _BY_UPDATE:
         progress = replace(without_tasks(progress.name, ServiceConvergence.CONVERGED), is_skipped=True)
     progress = _with_counts(progress, service, tasks, down)
-    if service.fault:
-        return replace(progress, status=ServiceConvergence.FAILED, reason=service.fault, failing_task="")
+    if service.reconcile_error:
+        return replace(progress, status=ServiceConvergence.FAILED, reason=service.reconcile_error, failing_task="")
     unfinished = [task for task in tasks if is_on_node(task)]
     if away := [task for task in unfinished if task.node_id in down and task.desired_state <= TASK_STATE_RUNNING]:
         progress = _with_unreachable(progress, service, tasks, away, down)
@@ -110,8 +110,8 @@ def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str,
     """Returns the progress of a removed service that still exists."""
     left = [task for task in tasks if is_on_node(task) and task.node_id not in down]
     running = count_tasks(service, tasks, down).running
-    status = ServiceConvergence.FAILED if service.fault else ServiceConvergence.WORKING
-    reason = service.fault or (waiting_to_stop(left) if left else "being removed")
+    status = ServiceConvergence.FAILED if service.reconcile_error else ServiceConvergence.WORKING
+    reason = service.reconcile_error or (waiting_to_stop(left) if left else "being removed")
     return replace(without_tasks(service.spec.annotations.name, status, reason), running=running, stopping=running)
 
 

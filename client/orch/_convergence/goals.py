@@ -146,7 +146,7 @@ class DrainGoal(Goal):
             name = _name(service)
             left = [task for task in state.tasks_of(service.id) if task.node_id in self._node_ids and is_on_node(task)]
             left = [task for task in left if task.node_id not in state.down]
-            if left and not service.fault:
+            if left and not service.reconcile_error:
                 # In a handover, the delay is that of the replacement.
                 reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
                 reason = reason or waiting_to_stop(left)
@@ -165,7 +165,9 @@ class DrainGoal(Goal):
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         """Returns a service without what a drain does not wait for: updates, dependencies and the end of a job."""
-        service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
+        service = Service(
+            id=stored.id, spec=stored.spec, spec_version=stored.spec_version, reconcile_error=stored.reconcile_error
+        )
         service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # whatever has become of its last change
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.stopped_since_unix_ms = stored.stopped_since_unix_ms
@@ -199,7 +201,7 @@ class RebalanceGoal(Goal):
         """Returns the progress of each service that has moves, ordered by name."""
         found = {each.name: each for each in super().evaluate(state, now_ms)}
         for service in state.services.values():
-            if _name(service) not in found or service.fault:
+            if _name(service) not in found or service.reconcile_error:
                 continue
             name = _name(service)
             tasks = sorted(state.tasks_of(service.id), key=_created)

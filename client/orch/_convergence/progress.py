@@ -34,7 +34,7 @@ class ServiceConvergence(enum.Enum):
     PAUSED = "paused"
     #: It runs with its previous spec again.
     ROLLED_BACK = "rolled back"
-    #: The missing tasks keep crashing or will not be restarted, or the service is faulted.
+    #: The missing tasks keep crashing or will not be restarted, or the service has a reconcile error.
     FAILED = "failed"
 
 

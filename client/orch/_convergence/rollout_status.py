@@ -101,7 +101,7 @@ class RolloutStatusReader:
         if clock.offset_ms < 0:
             self._since_unix_ms = min(self._since_unix_ms, clock.started_ms + clock.offset_ms)
         for service in services:
-            if service.pending_delete or service.fault or is_scheduled(service) or is_stopped(service):
+            if service.pending_delete or service.reconcile_error or is_scheduled(service) or is_stopped(service):
                 continue
             inputs = RolloutInputs(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
             progress = self._with_crashes(found[service.spec.annotations.name], inputs)

@@ -39,6 +39,6 @@ def count_tasks(service: Service, tasks: Collection[Task], down: Container[str])
             stopping += not should_run
             up_to_date += should_run and belongs_to(task, service)
     counts = TaskCounts(running=running, up_to_date=up_to_date, stopping=stopping, unreachable=unreachable)
-    if is_job(service) and not service.fault:
+    if is_job(service) and not service.reconcile_error:
         counts.job_slots.update({state.value: count for state, count in count_slots(service, tasks).items()})
     return counts

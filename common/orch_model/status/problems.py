@@ -9,6 +9,7 @@ from typing import Final, get_args
 
 from orch_model.compatibility import stopped_managers
 from orch_model.nodes import node_problems
+from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
 from orch_model.services.releases import is_paused_by_failure, is_rollback, release_has_run
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
@@ -27,7 +28,7 @@ from orch_model.status.problem import (
 from orch_model.status.request_problems import link_starved_checks, request_problems
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
-from orch_model.status.service_wording import FAULT_ADVICE
+from orch_model.status.service_wording import RECONCILE_ERROR_ADVICE
 from orch_model.status.shortage_problems import blocking_shortage, shortage_problems
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import standby_problems, stranded_standby
@@ -107,7 +108,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *access_rule_problems(snapshot),
         *request_problems(snapshot, [*services, *shortages, *nodes.values()]),
         *_deploys(snapshot, services),
-        *_faults(snapshot),
+        *_reconcile_errors(snapshot),
         *_ignored_devices(snapshot),
         *_closed_firewalls(snapshot),
         *_uncopied_images(snapshot),
@@ -346,20 +347,30 @@ def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
     )
 
 
-def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+def _reconcile_errors(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     info = snapshot.info
-    faults: list[tuple[ProblemKind, str, str]] = [
-        ("cluster", "cluster", info.cluster.fault),
-        *(("node", snapshot.node_name(key), each.fault) for key, each in snapshot.nodes.items() if each.fault),
-        *(("stack", each.annotations.name, each.fault) for each in snapshot.stacks.values() if each.fault),
-        *(("network", each.spec.annotations.name, each.fault) for each in info.faulted_networks),
+    errors: list[tuple[ProblemKind, str, str]] = [
+        ("cluster", "cluster", info.cluster.reconcile_error),
+        *(
+            ("node", snapshot.node_name(key), each.reconcile_error)
+            for key, each in snapshot.nodes.items()
+            if each.reconcile_error
+        ),
+        *(
+            ("stack", each.annotations.name, each.reconcile_error)
+            for each in snapshot.stacks.values()
+            if each.reconcile_error
+        ),
+        *(("network", each.spec.annotations.name, each.reconcile_error) for each in info.networks_with_reconcile_error),
     ]
-    for kind, name, fault in faults:
-        if fault:
+    for kind, name, error in errors:
+        if error:
             command = "orch cluster info" if kind == "cluster" else f"orch {kind} inspect {quote(name)}"
-            key = f"{kind}/{name}/fault"
+            key = f"{kind}/{name}/{RECONCILE_ERROR_TOPIC}"
             stack = name if kind == "stack" else ""
-            yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)
+            yield ClusterProblem(
+                key, _WARNING, kind, name, "has a reconcile error", error, RECONCILE_ERROR_ADVICE, command, stack=stack
+            )
 
 
 def _uncopied_images(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -162,8 +162,8 @@ class _Check:
 
     def problems(self) -> list[ClusterProblem]:
         """Returns one problem for each cause."""
-        if self.service.fault:
-            return [self._problem(service_wording.fault(self.service))]
+        if self.service.reconcile_error:
+            return [self._problem(service_wording.reconcile_error(self.service))]
         if self.service.pending_delete or self.service.is_skipped or is_stopped(self.service):
             return []
         by_topic: dict[str, Finding] = {}

@@ -9,6 +9,7 @@ from typing import Final
 
 from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
 from orch_model.request_limits.kinds import as_cpus, as_size
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, unmet_reason
@@ -23,7 +24,7 @@ from orch_model.volumes.copies import loss_advice
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Refusal, Service, Task
 
-FAULT_ADVICE: Final = "This is a bug in orch; please report it. Changing or removing the object may clear it."
+RECONCILE_ERROR_ADVICE: Final = "This is a bug in orch; please report it. Changing or removing the object may clear it."
 _MIB: Final = 1024 * 1024
 
 
@@ -60,9 +61,15 @@ def _rollback(service: Service) -> Repair:
     return Repair(RepairKind.ROLL_BACK_SERVICE, service.spec.annotations.name)
 
 
-def fault(service: Service) -> Finding:
+def reconcile_error(service: Service) -> Finding:
     """Describes a service that the control loops have set aside."""
-    return Finding("fault", "is faulted", service.fault, FAULT_ADVICE, f"orch service inspect {_name(service)}")
+    return Finding(
+        RECONCILE_ERROR_TOPIC,
+        "has a reconcile error",
+        service.reconcile_error,
+        RECONCILE_ERROR_ADVICE,
+        f"orch service inspect {_name(service)}",
+    )
 
 
 # ---- tasks that ended ----------------------------------------------------------------------------

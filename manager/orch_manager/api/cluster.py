@@ -28,8 +28,8 @@ from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import queries
 from orch_manager.state.btrfs_volumes import btrfs_copies, troubled_volumes
 from orch_manager.state.census import Census
-from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
+from orch_manager.state.reconcile_errors import objects_with_reconcile_error
 from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, known_state
 from orch_manager.store.access_rules import login_targets
 from orch_manager.store.store import Store
@@ -49,8 +49,8 @@ from orch_support import loggers
 
 _log = loggers.get("control")
 _PART_BYTES: Final = 1024 * 1024
-#: How many faulted objects the cluster's status names.
-_FAULT_WARNINGS: Final = 10
+#: How many objects with a reconcile error the cluster's status names.
+_RECONCILE_ERROR_WARNINGS: Final = 10
 _LISTED_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
 _TROUBLED_BACKUPS: Final = 100
@@ -233,11 +233,14 @@ class ClusterApi:
         nodes = self._store.all(Node)
         response.stacks = len(self._store.all(Stack))
         response.services = len(queries.services(self._store))
-        faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
+        with_errors = [item for item in objects_with_reconcile_error(self._store) if is_visible(self._store, item)]
         response.warnings.extend(
-            f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]
+            f"{label_of(type(item))} {name_of(item)} has a reconcile error: {item.reconcile_error}"
+            for item in with_errors[:_RECONCILE_ERROR_WARNINGS]
         )
-        response.faulted_networks.extend([item for item in faulted if isinstance(item, Network)][:_FAULT_WARNINGS])
+        response.networks_with_reconcile_error.extend(
+            [item for item in with_errors if isinstance(item, Network)][:_RECONCILE_ERROR_WARNINGS]
+        )
         response.unusable_copies.extend(self._unusable_copies()[:_LISTED_VOLUMES])
         for copy in response.unusable_copies:
             copy.state = known_state(copy)

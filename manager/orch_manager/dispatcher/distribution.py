@@ -124,7 +124,10 @@ class Distributor:
             self._wake(node_id)
 
     def resync(self) -> None:
-        """Catches up after lost events or a fault. Tasks that began to stop meanwhile get their full stop delay."""
+        """Catches up after lost events or a reconcile error.
+
+        Tasks that began to stop meanwhile get their full stop delay.
+        """
         self.feed.everything_changed()
         self.broadcaster.request(self.sessions)
         for session in self.sessions.values():

@@ -21,7 +21,7 @@ from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
-from orch_manager.state.faults import Faults
+from orch_manager.state.reconcile_errors import ReconcileErrors
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
@@ -69,13 +69,15 @@ class SessionRegistry:
         self.clock = clock
         self.ids = ids
         self.liveness = Liveness(ids)
-        self.faults = Faults(store, clock)
-        self.faults.on_retry = self._retry
+        self.reconcile_errors = ReconcileErrors(store, clock)
+        self.reconcile_errors.on_retry = self._retry
         self.budget = WriteBudget(store, clock)
         self.traffic = TrafficTable(store, clock)
         self.sessions: dict[str, AgentSession] = {}
         self.leases = Leases(store, clock, self.sessions)
-        self.distributor = Distributor(store, clock, self.sessions, partial(self.faults.tolerate, "dispatcher"))
+        self.distributor = Distributor(
+            store, clock, self.sessions, partial(self.reconcile_errors.tolerate, "dispatcher")
+        )
         self.dropped_statuses: Counter[str] = Counter()
         self.is_leader = False
         self._leadership_id = ""
@@ -133,7 +135,7 @@ class SessionRegistry:
                 if isinstance(event, Resync):
                     self._resync()
                 elif changed := event.new or event.old:
-                    self.faults.tolerate("dispatcher", changed, self._observe, event)
+                    self.reconcile_errors.tolerate("dispatcher", changed, self._observe, event)
             await asyncio.sleep(0)
 
     def _observe(self, event: Event) -> None:
@@ -149,7 +151,7 @@ class SessionRegistry:
         self.distributor.resync()
 
     def _resync(self) -> None:
-        """Catches up after lost events or a fault."""
+        """Catches up after lost events or a reconcile error."""
         self._cluster_changed()
         for node_id in {*self.sessions, *self.liveness.awaited}:
             if self.store.get(Node, node_id) is None:

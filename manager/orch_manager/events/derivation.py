@@ -19,6 +19,7 @@ from orch_model.backups.times import backup_time
 from orch_model.events import COPY_ORPHANED, FAILED_OVER, RELEASE_ATTRIBUTE, event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.reconcile_errors import RECONCILE_ERROR_ACTION, RECONCILE_ERROR_CLEARED_ACTION
 from orch_model.request_limits.kinds import as_duration
 from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
@@ -213,9 +214,13 @@ class EventDeriver:
             elif old.state == LOST:
                 yield _Fact(CHANGE, "no longer awaited", f"its lost copy on {old.node_name} was replaced or given up")
             return
-        fault = getattr(new, "fault", "")
-        if new is not None and fault != getattr(old, "fault", ""):
-            yield _Fact(FAILURE, "faulted", fault) if fault else _Fact(SUCCESS, "fault cleared")
+        error = getattr(new, "reconcile_error", "")
+        if new is not None and error != getattr(old, "reconcile_error", ""):
+            yield (
+                _Fact(FAILURE, RECONCILE_ERROR_ACTION, error)
+                if error
+                else _Fact(SUCCESS, RECONCILE_ERROR_CLEARED_ACTION)
+            )
         item = new or old
         was_there, is_there = _is_there(old), _is_there(new)
         if isinstance(new, Stack) and is_there:

@@ -10,6 +10,7 @@ from orch_model.enums import enum_word
 from orch_model.events import container_event
 from orch_model.labels import is_obsolete
 from orch_model.nodes import node_availability, node_role, node_state
+from orch_model.reconcile_errors import RECONCILE_ERROR_ATTRIBUTE
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import RECORD_FIELDS
 from orch_proto.control_pb2 import ObjectEvent
@@ -79,6 +80,6 @@ def _tracked_values(item: StoreObject) -> dict[str, str]:
         values = {"image": item.spec.task.container.image, "replicas": str(item.spec.mode.replicated.replicas)}
         if item.update_status.state:
             values["updatestate"] = enum_word(UpdateState, item.update_status.state)
-    if fault := getattr(item, "fault", ""):
-        values["fault"] = fault
+    if error := getattr(item, "reconcile_error", ""):
+        values[RECONCILE_ERROR_ATTRIBUTE] = error
     return values

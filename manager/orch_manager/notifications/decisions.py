@@ -13,13 +13,14 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
+from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
 from orch_model.status.problems import ClusterProblem, Severity
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
 #: The topics of a service that are not about whether it runs, and may last for days.
 #: "guards" and "login" are old words for access rules and forward auth, which stored problem keys still have.
-_SEPARATE_TOPICS: Final = ("certificate", "fault", "guards", "login", "maximum", "requests", "update")
+_SEPARATE_TOPICS: Final = ("certificate", RECONCILE_ERROR_TOPIC, "guards", "login", "maximum", "requests", "update")
 _SUMMARY_CHARACTERS: Final = 120
 
 

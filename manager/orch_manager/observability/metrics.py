@@ -20,8 +20,8 @@ from orch_manager.members.view import members_of
 from orch_manager.state import task_states
 from orch_manager.state.btrfs_volumes import btrfs_copies, protection_of
 from orch_manager.state.census import Census
-from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import name_of
+from orch_manager.state.reconcile_errors import objects_with_reconcile_error
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
@@ -53,7 +53,7 @@ class ManagerMetrics:
         )
         self._exports_own_log = True
         self.fsync_duration = self._histogram("orch_raft_wal_fsync_duration_seconds", "Time to write and sync the log.")
-        self.faults = CounterMetric(
+        self.reconcile_errors = CounterMetric(
             "orch_faults_total", "Failed attempts to process an object.", ["stage"], registry=self.registry
         )
         self.notifications = CounterMetric(
@@ -326,7 +326,7 @@ class ObjectCollector:
             *self._certificates(),
             *self._backups(),
             *self._standbys(),
-            self._faulted(),
+            self._objects_with_reconcile_error(),
         ]
 
     def _nodes(self) -> Iterator[Metric]:
@@ -480,11 +480,13 @@ class ObjectCollector:
                 overdue.add_metric(labels, not standby.snapshot_id or is_standby_overdue(found, self._clock.unix_ms()))
         yield from (time, failed, overdue)
 
-    def _faulted(self) -> Metric:
+    def _objects_with_reconcile_error(self) -> Metric:
         family = GaugeMetricFamily(
             "orch_object_faulted", "1 for each object that the leader cannot process.", labels=["kind", "name"]
         )
-        for labels in sorted({(SCHEMA[type(item)].label, name_of(item)) for item in faulted_objects(self._store)}):
+        for labels in sorted(
+            {(SCHEMA[type(item)].label, name_of(item)) for item in objects_with_reconcile_error(self._store)}
+        ):
             family.add_metric(labels, 1)
         return family
 

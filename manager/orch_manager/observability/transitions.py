@@ -6,8 +6,8 @@ import sys
 from typing import Final
 
 from orch_manager.state import task_states
-from orch_manager.state.faults import Faults
 from orch_manager.state.queries import name_of
+from orch_manager.state.reconcile_errors import ReconcileErrors
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
@@ -82,22 +82,22 @@ def _is_notable(event: Event) -> bool:
     return not is_starting or (isinstance(old, Task) and old.desired_state != new.desired_state)
 
 
-async def run(store: Store, faults: Faults) -> None:
+async def run(store: Store, reconcile_errors: ReconcileErrors) -> None:
     """Logs transitions until cancelled."""
     with store.watch(Task, Node, predicate=None if _log.is_debugging else _is_notable) as watch:
         async for event in watch:
             if isinstance(event, Resync):
                 _log.warning("transitions.missed", index=event.index)
             elif (item := event.new or event.old) is not None:
-                faults.tolerate("transition log", item, _log_event, event)
+                reconcile_errors.tolerate("transition log", item, _log_event, event)
 
 
-async def audit_rejections(store: Store, faults: Faults) -> None:
+async def audit_rejections(store: Store, reconcile_errors: ReconcileErrors) -> None:
     """Audits rejected tasks until cancelled. Its watch cannot overflow, and holds each task at most once."""
 
     def audit(event: Event | Resync) -> None:
         if isinstance(event, Event) and isinstance(event.new, Task):
-            faults.tolerate("audit log", event.new, _audit_rejection, store, event.new)
+            reconcile_errors.tolerate("audit log", event.new, _audit_rejection, store, event.new)
 
     with store.watch(Task, predicate=_is_rejection, queue_events=sys.maxsize) as watch:
         try:

@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.releases.promotion import promotion_time_ms, with_canary_promoted
-from orch_manager.state.faults import attempt, replay
+from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.state.request_counts import AnswerHistory, Answers
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.task_states import is_serving

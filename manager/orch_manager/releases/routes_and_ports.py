@@ -32,7 +32,7 @@ from functools import cached_property
 
 from orch_manager.releases.http_errors import baseline_due_ms
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt, replay
+from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.state.routes import note_last_route
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader

@@ -204,7 +204,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 
 def only_needs_time(reader: StoreReader, service: Service) -> bool:
     """Returns whether nothing is known that would keep a service's tasks from starting."""
-    is_troubled = service.evaluation.cause or service.fault
+    is_troubled = service.evaluation.cause or service.reconcile_error
     is_blocked = is_waiting(service) or is_stopped(service) or service.rollout_phase == objects.ROLLOUT_PHASE_PAUSED
     if is_troubled or is_blocked:
         return False

@@ -7,7 +7,7 @@ from typing import Final
 from orch_manager.releases.atomic import is_open, only_awaits_promotion
 from orch_manager.releases.pending_removal import finish_pending_removals
 from orch_manager.releases.pods import is_given_up
-from orch_manager.state.faults import attempt
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

@@ -159,7 +159,7 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
             return _is_working(reader, other) and only_needs_time(reader, other)
         wait = pod_obstacle(reader, waiting_together(reader, other), find)
         if wait is None:
-            return not other.fault
+            return not other.reconcile_error
         found = find(wait.service)
         if found is None or wait.reason != WAIT_REASON_CONDITION:
             return False

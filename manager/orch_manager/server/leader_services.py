@@ -146,12 +146,12 @@ class LeaderServices:
             RemovalLoop(),
             CertificateRotation(),
         )
-        faults = self._registry.faults
+        reconcile_errors = self._registry.reconcile_errors
         runner = LoopRunner(
             self._store,
             loops,
             clock=self._clock,
-            faults=faults,
+            reconcile_errors=reconcile_errors,
             # Otherwise the orchestrator fills every step of a large deploy, and no task gets a node until all exist.
             finishes_first=allocator,
             on_step=self._metrics.step_duration.observe,
@@ -159,18 +159,18 @@ class LeaderServices:
         )
 
         def on_failure(stage: str) -> None:
-            self._metrics.faults.labels(_STAGE_LABELS.get(stage, stage)).inc()
+            self._metrics.reconcile_errors.labels(_STAGE_LABELS.get(stage, stage)).inc()
             runner.wake()
 
-        faults.on_failure = on_failure
+        reconcile_errors.on_failure = on_failure
         self._registry.traffic.on_news = runner.wake
         try:
             async with TaskGroup() as group:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
                 group.create_task(examiner.run(), name="task-examiner")
-                group.create_task(transitions.run(self._store, faults), name="transitions")
-                group.create_task(transitions.audit_rejections(self._store, faults), name="rejections")
+                group.create_task(transitions.run(self._store, reconcile_errors), name="transitions")
+                group.create_task(transitions.audit_rejections(self._store, reconcile_errors), name="rejections")
                 for name, service in self._extra_services.items():
                     group.create_task(service(), name=name)
         except* (NotLeader, DatastoreStopped):

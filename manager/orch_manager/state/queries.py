@@ -12,6 +12,7 @@ from orch_manager.store.schema import API_KINDS, SCHEMA, InternalObject, Kind, S
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.prune_filters import has_label
+from orch_model.reconcile_errors import RECONCILE_ERROR_FILTER
 from orch_model.services.modes import is_standalone
 from orch_model.shortages import hide_consumers
 from orch_model.templates.placeholders import slot_name
@@ -137,7 +138,7 @@ def redacted(item: StoreObject) -> Object:
 
 Predicate = Callable[[StoreObject], bool]
 #: The filters that take true or false, and their fields.
-_FLAGS: Final = {"removing": "pending_delete", "faulted": "fault"}
+_FLAGS: Final = {"removing": "pending_delete", RECONCILE_ERROR_FILTER: "reconcile_error"}
 
 
 def _stack_names(reader: StoreReader, item: StoreObject) -> set[str]:
@@ -227,10 +228,10 @@ def _matches(reader: StoreReader, key: str, values: set[str], item: StoreObject)
 #: The filters whose values are tried one by one.
 _SEARCHES: Final = ("name", "label", "node.label")
 #: The filters that also select the services that store containers.
-_CONTAINER_FILTERS: Final = ("service", "faulted")
+_CONTAINER_FILTERS: Final = ("service", RECONCILE_ERROR_FILTER)
 _KEYS: Final = (
     "id", "name", "label", "node.label", "stack", "service", "node", "desired-state", "mode", "role",
-    "membership", "driver", "removing", "faulted",
+    "membership", "driver", "removing", RECONCILE_ERROR_FILTER,
 )  # fmt: skip
 
 
@@ -295,7 +296,7 @@ def _owner_ids(reader: StoreReader, kind: Kind, values: set[str]) -> set[str] | 
 def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
 
-    The service that stores a standalone container matches only if the filter ``service`` or ``faulted`` selects it.
+    The service that stores a standalone container matches only if one of the `_CONTAINER_FILTERS` selects it.
 
     Raises:
         InvalidArgument: a key is unknown, or there are too many names and labels.

@@ -58,8 +58,12 @@ HEARTBEAT_GRACE_PERIODS_UNKNOWN: Final = _group.add(
 ORPHANED_AFTER_MS: Final = _group.add(
     "node down until its tasks are ORPHANED", 86_400_000, "ms", "default", "as in Swarm"
 )
-FAULT_RETRY_MS: Final = _group.add("first retry of a faulted object", 1_000, "ms", "default", "doubles each time")
-FAULT_RETRY_MAX_MS: Final = _group.add("longest delay between its retries", 256_000, "ms", "limit", "about 4 minutes")
+RECONCILE_RETRY_MS: Final = _group.add(
+    "first retry after a reconcile error", 1_000, "ms", "default", "doubles each time"
+)
+RECONCILE_RETRY_MAX_MS: Final = _group.add(
+    "longest delay between those retries", 256_000, "ms", "limit", "about 4 minutes"
+)
 EVENT_HISTORY: Final = _group.add("Docker events that a node keeps", 1024, "count", "limit", "Docker keeps 256")
 EVENT_STORE_BYTES: Final = _group.add("stored events per manager", 64 * 2**20, "bytes", "limit", "about 100,000 events")
 EVENT_AGE_MS: Final = _group.add("age of stored events", 30 * 86_400_000, "ms", "limit", "30 days")

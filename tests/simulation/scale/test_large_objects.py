@@ -40,7 +40,7 @@ def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch
 
     async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=1)
-        cluster.invariants.allows_faults = True
+        cluster.invariants.allows_reconcile_errors = True
         await cluster.start()
         await cluster.apply(stack(service("web", 0)))
         await asyncio.sleep(1)

@@ -24,8 +24,8 @@ from orch_agent.task.setup.privileges import apply_privileges
 from orch_images.model import ImageConfig
 from orch_manager.clock import IdSource
 from orch_manager.server.process import Manager, ManagerOptions
-from orch_manager.state.faults import faulted_objects
 from orch_manager.state.owners import all_teams
+from orch_manager.state.reconcile_errors import objects_with_reconcile_error
 from orch_manager.store.schema import unwrap
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.access.paths import path_problems
@@ -173,9 +173,12 @@ class World:
         await asyncio.sleep(0.1)
 
     async def stop(self) -> None:
-        """Stops everything, and notes what has crashed or was marked as faulted."""
+        """Stops everything, and notes what has crashed or has a reconcile error."""
         with not_counted():
-            self.problems += [f"{type(item).__name__} is marked: {item.fault}" for item in faulted_objects(self.store)]
+            self.problems += [
+                f"{type(item).__name__} is marked: {item.reconcile_error}"
+                for item in objects_with_reconcile_error(self.store)
+            ]
         for task in self._tasks:
             task.cancel()
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):

@@ -23,7 +23,7 @@ from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.state import task_states
-from orch_manager.state.faults import Faults, faulted_objects
+from orch_manager.state.reconcile_errors import ReconcileErrors, objects_with_reconcile_error
 from orch_manager.state.volume_copies import record_starts
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import Kind, StoreObject
@@ -66,9 +66,14 @@ class BareLoops:
         allocator = Allocator()
         loops = (TimestampCorrector(self.clock), orchestrator, StackPhaseRecorder(), allocator)
         later = (Scheduler(), OrphanMarker(), TaskReaper(), RemovalLoop(), CertificateRotation())
-        faults = Faults(self.store, self.clock)
+        reconcile_errors = ReconcileErrors(self.store, self.clock)
         runner = LoopRunner(
-            self.store, loops + later, clock=self.clock, faults=faults, finishes_first=allocator, on_step=self.on_step
+            self.store,
+            loops + later,
+            clock=self.clock,
+            reconcile_errors=reconcile_errors,
+            finishes_first=allocator,
+            on_step=self.on_step,
         )
         await runner.run()
 
@@ -98,7 +103,7 @@ class BareLoops:
         while index != self.store.index:
             index = self.store.index
             await asyncio.sleep(10)
-        assert not faulted_objects(self.store)
+        assert not objects_with_reconcile_error(self.store)
 
     async def create(self, *items: StoreObject) -> None:
         """Adds objects."""

@@ -134,7 +134,7 @@ class Harness:
     async def settle(self) -> list[ManagerMessage]:
         """Waits for all broadcasts, and returns the messages since the last call."""
         await asyncio.sleep(5)
-        assert not self.registry.faults.due_s, "the dispatcher has failed"
+        assert not self.registry.reconcile_errors.due_s, "the dispatcher has failed"
         messages = [message for node in self.nodes.values() for message in node.received]
         for node in self.nodes.values():
             node.received = []

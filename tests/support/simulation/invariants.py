@@ -25,8 +25,8 @@ class Invariants:
 
     def __init__(self) -> None:
         self.broken: list[str] = []
-        #: A fault hides an exception, so a test must say that it expects one.
-        self.allows_faults = False
+        #: A error hides an exception, so a test must say that it expects one.
+        self.allows_reconcile_errors = False
         self._moved: list[Task] = []
 
     def follow(self, watch: Watch, reader: StoreReader) -> None:
@@ -45,8 +45,8 @@ class Invariants:
 
     def _change(self, event: Event) -> None:
         old, new = event.old, event.new
-        if (fault := getattr(new, "fault", "")) and not self.allows_faults:
-            self.broken.append(f"{event.object_id}: {fault}")
+        if (error := getattr(new, "reconcile_error", "")) and not self.allows_reconcile_errors:
+            self.broken.append(f"{event.object_id}: {error}")
         if isinstance(old, Service) and isinstance(new, Service) and was_autoscaled(old, new):
             config, count = new.spec.autoscale, new.spec.mode.replicated.replicas
             if not config.min_replicas <= count <= config.max_replicas or not new.autoscale.reason:

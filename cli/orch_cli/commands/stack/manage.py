@@ -17,6 +17,7 @@ from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_
 from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_docker.list_filters import SERVICE_FILTERS, service_matches
+from orch_model.reconcile_errors import RECONCILE_ERROR_FILTER
 from orch_proto.objects_pb2 import Stack
 from orch_support.text import natural_key
 
@@ -83,9 +84,9 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             )
         tasks = await cluster.tasks.list(*for_manager, brief=True, stack=[stack.id, stack.annotations.name])
         tasks = select_tasks(filters, tasks)
-        services = await cluster.services.list(*for_manager, faulted="true", stack=stack.id)
+        services = await cluster.services.list(*for_manager, stack=stack.id, **{RECONCILE_ERROR_FILTER: "true"})
         services = [each for each in services if service_matches(filters, each)]
-        services += [each for each in await cluster.services.list(stack=stack.id) if not each.fault]
+        services += [each for each in await cluster.services.list(stack=stack.id) if not each.reconcile_error]
         nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
     print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments, services=services)
     return EXIT_OK

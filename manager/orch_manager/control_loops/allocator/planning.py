@@ -22,7 +22,7 @@ from orch_manager.control_loops.allocator.addresses import (
 )
 from orch_manager.state import task_states
 from orch_manager.state.containers import is_stopped_container
-from orch_manager.state.faults import tolerate
+from orch_manager.state.reconcile_errors import tolerate
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.network import features
 from orch_model.network.host_routes import Subnet, nodes_by_route

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt, replay
+from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt, replay
+from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction

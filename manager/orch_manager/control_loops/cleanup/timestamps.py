@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final
 
 from orch_manager.clock import Clock
-from orch_manager.state.faults import attempt
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

@@ -12,7 +12,7 @@ from orch_manager.clock import Clock
 from orch_manager.control_loops.orchestrator.autoscale_rule import WINDOW_S, Decision, Sample, decide
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of

@@ -11,7 +11,7 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of

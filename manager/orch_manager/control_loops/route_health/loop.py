@@ -9,8 +9,8 @@ from orch_manager.clock import Clock
 from orch_manager.control_loops.route_health.inquiry import Conclusion, Inquiry, Probe
 from orch_manager.control_loops.route_health.rule import Incident, is_bad
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt
 from orch_manager.state.queries import name_of
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.state.route_results import HostAndPath, Results, ResultTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader

@@ -11,8 +11,8 @@ from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.control_loops.scheduler.volume_affinity import Affinities
 from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt
 from orch_manager.state.pods import is_open, main_task_of, pod_tasks, running_members
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
@@ -68,7 +68,7 @@ def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
 
 def _place_as(task: Task, stand_in: Task, nodes: NodeSet, now_ms: int) -> Placement:
     placements = place([stand_in], nodes, now_ms).placements
-    return replace(placements[0], task=task) if placements else Placement(task, "", "its service is faulted")
+    return replace(placements[0], task=task) if placements else Placement(task, "", "its service has a reconcile error")
 
 
 def _place_on(task: Task, node_id: str, nodes: NodeSet, now_ms: int) -> Placement:
@@ -133,7 +133,7 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
         pod.append(task)
         members[name] = task
         waits = is_waiting(sidecar) and task.spec.pod_revision == sidecar.spec.task.pod_revision
-        is_blocked = sidecar.pending_delete or waits or sidecar.fault or sidecar_target(task.spec) not in live
+        is_blocked = sidecar.pending_delete or waits or sidecar.reconcile_error or sidecar_target(task.spec) not in live
         lags_behind = main.id in pending and task.id not in pending
         if lags_behind and not is_blocked:  # a blocked sidecar joins the pod later
             missing = name

@@ -12,9 +12,9 @@ from functools import cache, partial
 from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.control_loops.scheduler.volumes import VolumeIndex
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt
 from orch_manager.state.owners import all_teams
 from orch_manager.state.quotas import Usage, charged_memory_bytes, exceeded_reason, lacks_memory_limit
+from orch_manager.state.reconcile_errors import attempt
 from orch_manager.state.volume_copies import is_at_limit, local_volumes
 from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader

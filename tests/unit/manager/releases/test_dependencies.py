@@ -278,7 +278,7 @@ def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
         Service(stopped_since_unix_ms=1),
         Service(rollout_phase=objects.ROLLOUT_PHASE_PAUSED),
         Service(wait={"message": "waits"}),
-        Service(fault="a bug"),
+        Service(reconcile_error="a bug"),
         Service(evaluation={"cause": objects.CAUSE_CRASH_LOOP}),
     ],
 )

@@ -43,11 +43,11 @@ def store() -> Store:
 
 
 def test_a_status_of_a_node_leaves_out_the_rest(store: Store) -> None:
-    node = Node(id="n1", image_sources=["web"], fault="some")
+    node = Node(id="n1", image_sources=["web"], reconcile_error="some")
     node.certificate.certificate_pem, node.description.hostname, node.status.message = b"x" * 1000, "y" * 200, "up"
     write(store, create(node))
     edited = copy_of(store.all(Node)[0])
-    edited.status.state, edited.status.message, edited.fault = NODE_STATE_DOWN, "", ""
+    edited.status.state, edited.status.message, edited.reconcile_error = NODE_STATE_DOWN, "", ""
     edited.image_sources[:] = ["db"]
     assert write(store, lambda tx: tx.update(edited)) < 50
     assert stored(store, edited) == edited
@@ -130,7 +130,7 @@ def test_a_record_replaces_a_field_that_this_version_does_not_know(
 def test_an_update_neither_repeats_nor_revives_an_unknown_field(store: Store, *, is_discarded: bool) -> None:
     write(store, create(node_with(OTHER_UNKNOWN_FIELD)))
     edited = copy_of(store.all(Node)[0])
-    edited.fault = "some"
+    edited.reconcile_error = "some"
     if is_discarded:
         edited.DiscardUnknownFields()
     write(store, lambda tx: tx.update(edited))

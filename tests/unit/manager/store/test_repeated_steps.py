@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from orch_manager.clock import SystemClock
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
-from orch_manager.state.faults import Faults
+from orch_manager.state.reconcile_errors import ReconcileErrors
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -44,7 +44,7 @@ def test_a_step_runs_once_and_observes_the_other_write(bench: StoreBench) -> Non
 
     async def play(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        driver = LoopRunner(store, [loop], clock=SystemClock(), faults=Faults(store, SystemClock()))
+        driver = LoopRunner(store, [loop], clock=SystemClock(), reconcile_errors=ReconcileErrors(store, SystemClock()))
         with store.watch() as watch:
             other = store.update(report_failure, reason="test", in_thread=True)
             await asyncio.gather(other, driver._step_if_due(watch))

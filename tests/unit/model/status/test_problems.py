@@ -188,7 +188,7 @@ def test_the_remaining_rules() -> None:
     snapshot = healthy()
     snapshot.nodes["n1"].description.problems.append("/var/lib/orch is full")
     snapshot.nodes["n2"].certificate.not_after_unix_ms = NOW + 1440 * MINUTE
-    snapshot.nodes["n3"].fault = "a bug"
+    snapshot.nodes["n3"].reconcile_error = "a bug"
     snapshot.info.datastore.findings.add(subject="space", what="full")
     snapshot.info.datastore.findings.add(subject="latency", what="slow", note=True)
     snapshot.info.datastore.full = True

@@ -66,7 +66,7 @@ def is_bad_service(value: Any) -> bool:
 
 async def started() -> SimulatedCluster:
     cluster = SimulatedCluster(3, nodes=2)
-    cluster.invariants.allows_faults = True
+    cluster.invariants.allows_reconcile_errors = True
     await cluster.start()
     return cluster
 
@@ -98,14 +98,14 @@ def test_an_exception_marks_one_service(site: str, ending: str, monkeypatch: pyt
         cluster = await started()
         await cluster.apply(stack(service("bad", 3), service("web", 2)))
         await settle(cluster)
-        assert named(cluster, "shop_bad").fault == f"the {stage} failed: ValueError: a bug"
+        assert named(cluster, "shop_bad").reconcile_error == f"the {stage} failed: ValueError: a bug"
         assert evaluate_service(named(cluster, "shop_bad"), []).status is ServiceConvergence.FAILED
-        assert (named(cluster, "shop_web").fault, running(cluster, "shop_web")) == ("", 2)
+        assert (named(cluster, "shop_web").reconcile_error, running(cluster, "shop_web")) == ("", 2)
         await cluster.stop()
         await cluster.start()
         await cluster.scale("shop_web", 3)
         await settle(cluster)
-        assert (named(cluster, "shop_web").fault, running(cluster, "shop_web")) == ("", 3)
+        assert (named(cluster, "shop_web").reconcile_error, running(cluster, "shop_web")) == ("", 3)
         if ending == "update":
             fixed = service("bad", 3)
             fixed.task.container.image = "good:1"
@@ -138,12 +138,12 @@ def test_a_delay_that_overflows_is_harmless() -> None:
         await cluster.converge()
         await cluster.store.update(store_delay, reason="test")
         await settle(cluster)
-        assert "Value out of range" in named(cluster, "shop_web").fault
+        assert "Value out of range" in named(cluster, "shop_web").reconcile_error
         assert [task.desired_state for task in cluster.store.all(Task)] == [task_states.RUNNING]  # no partial write
         await cluster.apply(stack(service("web", 1)))
-        assert not named(cluster, "shop_web").fault
+        assert not named(cluster, "shop_web").reconcile_error
         await settle(cluster, 10)
-        assert (named(cluster, "shop_web").fault, running(cluster, "shop_web")) == ("", 1)
+        assert (named(cluster, "shop_web").reconcile_error, running(cluster, "shop_web")) == ("", 1)
         await cluster.finish()
 
     run(scenario())
@@ -164,7 +164,7 @@ def test_retries_back_off_and_clear_the_mark(monkeypatch: pytest.MonkeyPatch) ->
         )
         monkeypatch.undo()
         await settle(cluster, 35)
-        assert (named(cluster, "shop_bad").fault, running(cluster, "shop_bad")) == ("", 1)
+        assert (named(cluster, "shop_bad").reconcile_error, running(cluster, "shop_bad")) == ("", 1)
         await cluster.finish()
 
     run(scenario())
@@ -186,7 +186,7 @@ def test_a_task_too_large_to_store_marks_its_service(monkeypatch: pytest.MonkeyP
         cluster = await started()
         await cluster.apply(stack(service("bad", 1), service("web", 1)))
         await settle(cluster, 1)
-        assert "TransactionTooLarge" in named(cluster, "shop_bad").fault
+        assert "TransactionTooLarge" in named(cluster, "shop_bad").reconcile_error
         assert running(cluster, "shop_web") == 1
         await cluster.finish()
 
@@ -212,7 +212,7 @@ def test_a_bad_network_marks_itself_and_its_services() -> None:
         cluster = await started()
         await cluster.store.update(store_network, reason="test")
         await settle(cluster)
-        assert "network odd is faulted" in named(cluster, "odd_user").fault
+        assert "network odd has a reconcile error" in named(cluster, "odd_user").reconcile_error
         assert running(cluster, "shop_web") == 1
         await cluster.finish()
 
@@ -227,7 +227,7 @@ def test_an_exception_without_an_object_pauses_one_loop(monkeypatch: pytest.Monk
         cluster = await started()
         await cluster.apply(stack(service("web", 1)))
         await cluster.converge()
-        assert cluster.store.all(Cluster)[0].fault == "the removal loop failed: ValueError: a bug"
+        assert cluster.store.all(Cluster)[0].reconcile_error == "the removal loop failed: ValueError: a bug"
         await cluster.finish()
 
     run(scenario())
@@ -251,7 +251,7 @@ def test_a_status_that_cannot_be_written_spares_the_rest_of_its_report(monkeypat
         assert [task.service_name for task in cluster.store.all(Task) if task.status.message == "reported"] == [
             "shop_web"
         ]
-        assert named(cluster, "shop_bad").fault == "the dispatcher failed: ValueError: a bug"
+        assert named(cluster, "shop_bad").reconcile_error == "the dispatcher failed: ValueError: a bug"
         await cluster.finish()
 
     run(scenario())

@@ -1,10 +1,10 @@
 """Confines an unexpected exception on the leader to the object that caused it.
 
-See "Faults" in docs/internals/manager.md.
+See "Reconcile errors" in docs/internals/manager.md.
 
 Code that works through many objects wraps the work on each one in `attempt` if it writes, or else in `tolerate`. A
 failure marks the object, or a task's service. After a failed `attempt`, the runner discards the whole step and repeats
-it without that work. Outside `Faults.active`, as in a plan, both functions simply call the work.
+it without that work. Outside `ReconcileErrors.active`, as in a plan, both functions simply call the work.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from orch_support import loggers
 
 _log = loggers.get("loops")
 _Result = TypeVar("_Result")
-#: The kinds that have the field `fault`.
+#: The kinds that have the field `reconcile_error`.
 _MARKED_KINDS: Final = (Cluster, Node, Stack, Service, Network)
 _MESSAGE_CHARACTERS: Final = 200
 #: A stage, such as "scheduler", and the object that it works on. None stands for all the work of the stage.
@@ -33,9 +33,9 @@ Work = tuple[str, StoreObject | None]
 
 
 @dataclass(slots=True)
-class _Fault:
+class _Entry:
     #: The marked object as it was when the work failed.
-    owner: Any
+    marked: Any
     reason: str = ""
     failures: int = 0
     #: When to retry or, during a retry, when to count it as a success. On the monotonic clock.
@@ -45,7 +45,7 @@ class _Fault:
     skipped: set[tuple[object, ...]] = field(default_factory=set)
 
 
-class Faults:
+class ReconcileErrors:
     """The objects that this leader has failed to process.
 
     Args:
@@ -56,7 +56,7 @@ class Faults:
     def __init__(self, store: StoreReader, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._faults: dict[tuple[Kind, str], _Fault] = {}
+        self._entries: dict[tuple[Kind, str], _Entry] = {}
         self._skipped: set[tuple[object, ...]] = set()
         #: The objects whose stored marks may be out of date.
         self._unwritten: set[tuple[Kind, str]] = set()
@@ -71,10 +71,13 @@ class Faults:
 
     def load(self) -> None:
         """Starts a term by retrying the objects that earlier leaders have marked."""
-        self._faults = {(type(item), item.id): _Fault(item, item.fault) for item in faulted_objects(self._store)}
+        self._entries = {
+            (type(item), item.id): _Entry(item, item.reconcile_error)
+            for item in objects_with_reconcile_error(self._store)
+        }
         self._skipped.clear()
-        for fault in self._faults.values():
-            self._begin_retry(fault)
+        for entry in self._entries.values():
+            self._begin_retry(entry)
 
     @contextmanager
     def active(self, stage: str) -> Iterator[None]:
@@ -96,25 +99,25 @@ class Faults:
         self._skipped.add(_key(work))
         self.has_failed_writes = True
 
-    def record(self, work: Work, error: Exception) -> _Fault:
+    def record(self, work: Work, error: Exception) -> _Entry:
         """Marks the object of work that has failed, and schedules a retry."""
         stage, item = work
-        owner = self._owner(item)
-        key = (type(owner), owner.id)
-        fault = self._faults.setdefault(key, _Fault(owner, is_retrying=True))
-        if fault.is_retrying:  # further failures before the next retry do not lengthen the delay
-            # Retries happen at multiples of the delay, so that many faults share one rebuild of the loops' caches.
-            delay_s = min(defaults.FAULT_RETRY_MS << fault.failures, defaults.FAULT_RETRY_MAX_MS) / 1000
-            fault.due_s = (self._clock.monotonic_s() // delay_s + 1) * delay_s
-            fault.owner = owner
-            fault.is_retrying = False
-            fault.failures += 1
+        marked = self._object_to_mark(item)
+        key = (type(marked), marked.id)
+        entry = self._entries.setdefault(key, _Entry(marked, is_retrying=True))
+        if entry.is_retrying:  # further failures before the next retry do not lengthen the delay
+            # Retries happen at multiples of the delay, so that many errors share one rebuild of the loops' caches.
+            delay_s = min(defaults.RECONCILE_RETRY_MS << entry.failures, defaults.RECONCILE_RETRY_MAX_MS) / 1000
+            entry.due_s = (self._clock.monotonic_s() // delay_s + 1) * delay_s
+            entry.marked = marked
+            entry.is_retrying = False
+            entry.failures += 1
             message = " ".join(str(error)[:_MESSAGE_CHARACTERS].encode(errors="replace").decode().split())
-            fault.reason = f"the {stage} failed: {type(error).__name__}: {message}"
+            entry.reason = f"the {stage} failed: {type(error).__name__}: {message}"
             self._unwritten.add(key)
-            _log.exception("object.faulted", error, kind=label(type(owner)), id=owner.id, stage=stage)
+            _log.exception("object.reconcile_error", error, kind=label(type(marked)), id=marked.id, stage=stage)
             self.on_failure(stage)
-        return fault
+        return entry
 
     def tolerate(self, stage: str, item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
         """Returns the result of work that writes nothing, or marks `item` and returns None if it raises."""
@@ -124,7 +127,7 @@ class Faults:
             self.record((stage, item), error)
             return None
 
-    def _owner(self, item: StoreObject | None) -> StoreObject:
+    def _object_to_mark(self, item: StoreObject | None) -> StoreObject:
         if item is None:
             return cluster_of(self._store)
         service = self._store.get(Service, item.service_id) if isinstance(item, Task) else None
@@ -135,10 +138,10 @@ class Faults:
     @property
     def due_s(self) -> float | None:
         """When `review` next has something to do, on the monotonic clock."""
-        return min((fault.due_s for fault in self._faults.values()), default=None)
+        return min((entry.due_s for entry in self._entries.values()), default=None)
 
     def review(self, *, is_idle: bool) -> bool:
-        """Retries the faults that are due or whose object was updated, and forgets those whose retry has succeeded.
+        """Retries the errors that are due or whose object was updated, and forgets those whose retry has succeeded.
 
         Args:
             is_idle: whether the loops have done all their work, including that of earlier retries.
@@ -147,33 +150,33 @@ class Faults:
             Whether a retry has begun. The loops must then queue all their work again.
         """
         has_retries = False
-        for key, fault in list(self._faults.items()):
+        for key, entry in list(self._entries.items()):
             kind, object_id = key
             current = self._store.get(kind, object_id)
-            is_due = fault.due_s <= self._clock.monotonic_s()
-            if current is not None and _was_updated(fault.owner, current):  # that may have removed the cause
-                fault.failures = 0
-                fault.is_retrying = False
+            is_due = entry.due_s <= self._clock.monotonic_s()
+            if current is not None and _was_updated(entry.marked, current):  # that may have removed the cause
+                entry.failures = 0
+                entry.is_retrying = False
                 is_due = True
             is_gone = current is None and kind is not Cluster  # a stage can fail before the cluster is created
-            has_recovered = fault.is_retrying and is_due and is_idle
+            has_recovered = entry.is_retrying and is_due and is_idle
             if is_gone or has_recovered:
-                self._skipped -= self._faults.pop(key).skipped
+                self._skipped -= self._entries.pop(key).skipped
                 self._unwritten.add(key)
                 continue
-            fault.owner = current or fault.owner
-            if is_due and not fault.is_retrying:
-                self._begin_retry(fault)
+            entry.marked = current or entry.marked
+            if is_due and not entry.is_retrying:
+                self._begin_retry(entry)
                 has_retries = True
         if has_retries:
             self.on_retry()
         return has_retries
 
-    def _begin_retry(self, fault: _Fault) -> None:
-        self._skipped -= fault.skipped
-        fault.skipped.clear()
-        fault.is_retrying = True
-        fault.due_s = self._clock.monotonic_s() + defaults.FAULT_RETRY_MS / 1000
+    def _begin_retry(self, entry: _Entry) -> None:
+        self._skipped -= entry.skipped
+        entry.skipped.clear()
+        entry.is_retrying = True
+        entry.due_s = self._clock.monotonic_s() + defaults.RECONCILE_RETRY_MS / 1000
 
     def take_unwritten(self) -> list[tuple[Kind, str]]:
         """Returns the objects that need `write_mark`."""
@@ -187,48 +190,48 @@ class Faults:
     def write_mark(self, transaction: Transaction, key: tuple[Kind, str]) -> None:
         """Stores or clears an object's mark. A service that fails even during its removal is deleted instead."""
         item: Any = transaction.get(*key)
-        fault = self._faults.get(key)
-        if item is None or (fault is not None and _was_updated(fault.owner, item)):
+        entry = self._entries.get(key)
+        if item is None or (entry is not None and _was_updated(entry.marked, item)):
             return
-        reason = fault.reason if fault is not None else ""
-        if fault is not None and isinstance(item, Service) and item.pending_delete:
+        reason = entry.reason if entry is not None else ""
+        if entry is not None and isinstance(item, Service) and item.pending_delete:
             # Nodes stop the tasks that are no longer assigned to them.
             for task in transaction.find(Task, service_id=item.id):
                 transaction.delete(Task, task.id)
             transaction.delete(Service, item.id)
-        elif item.fault != reason:
+        elif item.reconcile_error != reason:
             edited: Any = transaction.edit(*key)
-            edited.fault = reason
+            edited.reconcile_error = reason
             transaction.update(edited)
 
 
-_active: ContextVar[Faults | None] = ContextVar("orch-faults", default=None)
+_active: ContextVar[ReconcileErrors | None] = ContextVar("orch-reconcile-errors", default=None)
 
 
 def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
     """Returns the result of work that writes on behalf of `item`, or None if it fails or is waiting for a retry."""
-    faults = _active.get()
-    if faults is None:
+    errors = _active.get()
+    if errors is None:
         return work(*arguments)
-    outer = faults.work
+    outer = errors.work
     stage, _ = outer
-    own = faults.work = (stage, item)
+    own = errors.work = (stage, item)
     try:
-        return None if faults.is_skipped(own) else work(*arguments)
+        return None if errors.is_skipped(own) else work(*arguments)
     except Exception as error:
-        faults.skip(own, error)
+        errors.skip(own, error)
         return None
     finally:
-        faults.work = outer
+        errors.work = outer
 
 
 def tolerate(item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
     """Returns the result of work that only reads `item`, or None if it fails."""
-    faults = _active.get()
-    if faults is None:
+    errors = _active.get()
+    if errors is None:
         return work(*arguments)
-    stage, _ = faults.work
-    return faults.tolerate(stage, item, work, *arguments)
+    stage, _ = errors.work
+    return errors.tolerate(stage, item, work, *arguments)
 
 
 def replay(observe: Callable[..., None], items: Iterable[StoreObject]) -> None:
@@ -237,10 +240,10 @@ def replay(observe: Callable[..., None], items: Iterable[StoreObject]) -> None:
         tolerate(item, observe, type(item), item.id, None, item)
 
 
-def faulted_objects(reader: StoreReader) -> list[Cluster | Node | Stack | Service | Network]:
+def objects_with_reconcile_error(reader: StoreReader) -> list[Cluster | Node | Stack | Service | Network]:
     """Returns the objects that have a stored mark."""
     items: list[Any] = [item for kind in _MARKED_KINDS for item in reader.all(kind)]
-    return [item for item in items if item.fault]
+    return [item for item in items if item.reconcile_error]
 
 
 def _key(work: Work) -> tuple[object, ...]:

@@ -1,0 +1,19 @@
+"""The strings that stand for a reconcile error in events, filters and problem keys.
+
+An object has a reconcile error while the leader fails to process it. These strings are stored, or sent to nodes of
+other versions, so they keep the word "fault" that 0.2.0 uses.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: The actions of the events for the beginning and the end of a reconcile error.
+RECONCILE_ERROR_ACTION: Final = "faulted"
+RECONCILE_ERROR_CLEARED_ACTION: Final = "fault cleared"
+#: The attribute of a Docker event that has the error's message.
+RECONCILE_ERROR_ATTRIBUTE: Final = "fault"
+#: The list filter that selects objects with a reconcile error. It takes "true" or "false".
+RECONCILE_ERROR_FILTER: Final = "faulted"
+#: The last part of the key of the problem that `orch status` shows.
+RECONCILE_ERROR_TOPIC: Final = "fault"
