@@ -101,7 +101,7 @@ Command = Callable[[RuntimeClient, argparse.Namespace], int]
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="orch-runtime", description="The container runtime of orch.")
-    parser.add_argument("--root", default=DEFAULT_ROOT, help=f"state directory of the keeper (default {DEFAULT_ROOT})")
+    parser.add_argument("--root", default=DEFAULT_ROOT, help=f"state directory of the shim (default {DEFAULT_ROOT})")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
     def add(name: str, command: Command | None, text: str, *, container: bool = True) -> argparse.ArgumentParser:
@@ -111,7 +111,7 @@ def _parser() -> argparse.ArgumentParser:
             sub.add_argument("id", help="container id")
         return sub
 
-    keeper = add("keeper", None, "run the keeper and its supervisor in the foreground", container=False)
+    keeper = add("keeper", None, "run the container shim and its supervisor in the foreground", container=False)
     keeper.add_argument("--cgroup-parent", default=DEFAULT_CGROUP_PARENT)
     keeper.add_argument("--pool", type=int, default=DEFAULT_POOL_SIZE, help="number of pre-forked children")
     kill = add("kill", _kill, "send a signal")
@@ -131,7 +131,7 @@ def _parser() -> argparse.ArgumentParser:
     add("pause", _pause, "pause a container")
     add("resume", _resume, "resume a paused container")
     add("version", _version, "print the supervisor's version and counters", container=False)
-    stop = add("shutdown", _shutdown, "stop the keeper and the supervisor", container=False)
+    stop = add("shutdown", _shutdown, "stop the container shim and the supervisor", container=False)
     stop.add_argument("--force", "-f", action="store_true", help="kill the containers first")
     return parser
 

@@ -114,7 +114,9 @@ def _stop_incompatible_keeper(root: str, deadline: float) -> None:
     os.kill(int(old["keeper_pid"]), signal.SIGTERM)
     while is_keeper_running(root):
         if time.monotonic() > deadline:
-            raise RuntimeUnavailable(f"the keeper of another version did not stop: kill process {old['keeper_pid']}")
+            raise RuntimeUnavailable(
+                f"the container shim of another version did not stop: kill process {old['keeper_pid']}"
+            )
         time.sleep(0.005)
 
 
@@ -164,7 +166,7 @@ def ensure_keeper(
     while not (is_keeper_running(root) and is_listening(root)):
         if time.monotonic() > deadline:
             raise RuntimeUnavailable(
-                f"the runtime did not respond within {timeout_s:g} s of starting its keeper; see {log_location(root)}"
+                f"the runtime did not respond within {timeout_s:g} s of starting its shim; see {log_location(root)}"
             )
         time.sleep(0.005)
 

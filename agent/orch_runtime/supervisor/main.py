@@ -87,7 +87,7 @@ def main(arguments: list[str]) -> int:
     root = options["--root"]
     store = fdstore.FdStore.from_environment()
     if store.fileno() < 0:
-        sys.stderr.write("supervisor: must be started by the keeper\n")
+        sys.stderr.write("supervisor: must be started by the container shim (keeper)\n")
         return 2
     # Children inherit this. Their /proc/PID would otherwise show a container the host's interpreter.
     process.prctl(process.PR_SET_DUMPABLE, 0)
