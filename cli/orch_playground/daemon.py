@@ -13,7 +13,7 @@ from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
 from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF, LOCAL_CLIENTS_VARIABLE
-from orch_model.shortages import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
+from orch_model.resource_pressure import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
 from orch_playground import etcd, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify

@@ -775,7 +775,7 @@ class NodeDescription(_message.Message):
     DEVICES_FIELD_NUMBER: _builtins.int
     DEVICE_PROBLEMS_FIELD_NUMBER: _builtins.int
     DENIED_PRIVILEGES_FIELD_NUMBER: _builtins.int
-    SHORTAGES_FIELD_NUMBER: _builtins.int
+    RESOURCE_PRESSURES_FIELD_NUMBER: _builtins.int
     BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
     FIREWALL_PROBLEM_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
@@ -830,7 +830,7 @@ class NodeDescription(_message.Message):
         """The privileges that the node refuses to every task: `orchd --deny`."""
 
     @_builtins.property
-    def shortages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Shortage]:
+    def resource_pressures(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResourcePressure]:
         """What the node has nearly run out of. Unlike `problems`, they do not keep tasks away."""
 
     def __init__(
@@ -852,20 +852,20 @@ class NodeDescription(_message.Message):
         devices: _abc.Iterable[_types_pb2.Device] | None = ...,
         device_problems: _abc.Iterable[_builtins.str] | None = ...,
         denied_privileges: _abc.Iterable[_builtins.str] | None = ...,
-        shortages: _abc.Iterable[Global___Shortage] | None = ...,
+        resource_pressures: _abc.Iterable[Global___ResourcePressure] | None = ...,
         btrfs_problem: _builtins.str = ...,
         firewall_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
 
 @_typing.final
-class Shortage(_message.Message):
+class ResourcePressure(_message.Message):
     """A node's status of one resource. It is updated only after a marked change."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -879,7 +879,7 @@ class Shortage(_message.Message):
     blocks_tasks: _builtins.bool
     """This file system is also the subject of one of the node's `problems`."""
     number: _builtins.int
-    """Tells the node's shortages of one resource apart for as long as they last."""
+    """Tells the node's entries for one resource apart, such as two full disks, for as long as they last."""
     @_builtins.property
     def capacity(self) -> _types_pb2.Capacity: ...
     @_builtins.property
@@ -901,7 +901,7 @@ class Shortage(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Shortage: _TypeAlias = Shortage  # noqa: Y015
+Global___ResourcePressure: _TypeAlias = ResourcePressure  # noqa: Y015
 
 @_typing.final
 class Consumer(_message.Message):

@@ -28,7 +28,7 @@ from compatibility.fixtures import DIRECTORY, PASSWORD, SUBNET, VARIABLES, by_ki
 from orch_agent.volumes.btrfs.pool import LOOPBACK_IMAGE, POOL
 from orch_manager.store.schema import KINDS
 from orch_manager.store.snapshot import read_snapshot
-from orch_model.shortages import POOL_HEADROOM_VARIABLE
+from orch_model.resource_pressure import POOL_HEADROOM_VARIABLE
 from orch_playground.layout import NodeLayout
 from orch_playground.power import processes_of_part
 from orch_proto.control_pb2 import SetLoginRequest

@@ -26,8 +26,8 @@ from orch_agent.host.capacity import memory_cgroups, read_disks, read_memory
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.node_problems import NodeHealth
+from orch_agent.host.resource_pressure import ResourcePressureMonitor
 from orch_agent.host.routes import watch_routes
-from orch_agent.host.shortages import ShortageMonitor
 from orch_agent.ingress.access_log import AccessLog
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
@@ -59,6 +59,8 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 log = loggers.get("agent")
+#: The file in the run directory that keeps the resource pressure. An upgraded orchd reads it, so it keeps its old name.
+_PRESSURE_FILE = "shortages"
 
 
 class NodeEvents(Protocol):
@@ -145,7 +147,7 @@ class Agent:
             self._runtime, self._worker.controllers, options.state_dir / "usage", self._network.traffic.take_counts
         )
         self._pool_monitor = PoolMonitor(self._stores.volumes, self._stores.in_use.mounting_tasks)
-        self._shortages = self._create_shortage_monitor()
+        self._pressure_monitor = self._create_pressure_monitor()
         self._relay = create_relay(
             context,
             self._worker,
@@ -208,7 +210,7 @@ class Agent:
             self._runtime_link, self._network_link, self._options.state_dir, self._options.run_dir
         )
 
-    def _create_shortage_monitor(self) -> ShortageMonitor:
+    def _create_pressure_monitor(self) -> ResourcePressureMonitor:
         state_dir = self._options.state_dir
         cgroups = memory_cgroups(self._options.cgroup_parent)
 
@@ -219,8 +221,8 @@ class Agent:
                 disk.cannot_grow = disk.path == str(pool.path) and bool(pool.growth_problem)
             return [*disks, read_memory(cgroups)]
 
-        return ShortageMonitor(
-            self._options.run_dir / "shortages",
+        return ResourcePressureMonitor(
+            self._options.run_dir / _PRESSURE_FILE,
             lambda: asyncio.to_thread(read),
             ConsumerFinder(state_dir, self._stores.images, self._runtime, self._worker.controllers).find,
         )
@@ -250,7 +252,7 @@ class Agent:
                 group.create_task(self._runtime_link.run())
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
-                group.create_task(self._shortages.run(self._session.resend_description))
+                group.create_task(self._pressure_monitor.run(self._session.resend_description))
                 group.create_task(self._pool_monitor.run(self._session.resend_description))
                 group.create_task(self._network.sync.run())
                 access_log = AccessLog(self._options.state_dir / "access.log", self._assigned_objects)
@@ -425,9 +427,9 @@ class Agent:
         )
         description.btrfs_problem = self._pool_monitor.problem
         description.firewall_problem = self._network.firewall.problem
-        description.shortages.extend(self._shortages.shortages)
-        for shortage in description.shortages:
-            shortage.blocks_tasks = self._health.is_unusable(shortage.capacity.path)
+        description.resource_pressures.extend(self._pressure_monitor.pressures)
+        for pressure in description.resource_pressures:
+            pressure.blocks_tasks = self._health.is_unusable(pressure.capacity.path)
         return description
 
     def _channel(self) -> grpc.aio.Channel | None:

@@ -24,7 +24,7 @@ from orch_agent.volumes.btrfs.pool import PoolOptions
 from orch_model.access import privileges
 from orch_model.cluster_settings import LOCAL_CLIENTS_VARIABLE
 from orch_model.generic_resources import parse_offers
-from orch_model.shortages import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
+from orch_model.resource_pressure import IGNORED_DISK_VARIABLE, POOL_HEADROOM_VARIABLE
 from orch_network.protocol import ForwardingMode
 from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource
@@ -68,7 +68,7 @@ class DaemonOptions:
     cdi_dirs: tuple[str, ...] = ()
     image_gc: Watermarks | None = None
     log_retention: Retention = field(default_factory=Retention)
-    #: A path on a file system that is never a shortage.
+    #: A path on a file system that never counts as disk pressure.
     ignored_disk: str = ""
     pool: PoolOptions = field(default_factory=PoolOptions)
     scope: ContainerScope | None = None

@@ -14,8 +14,8 @@ from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
 from orch_model.access.teams import TeamsByName
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
+from orch_model.resource_pressure import hide_consumers
 from orch_model.services.modes import is_standalone
-from orch_model.shortages import hide_consumers
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types

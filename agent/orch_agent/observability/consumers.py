@@ -66,7 +66,7 @@ def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop
     amounts: dict[Path, int] = {}
     unfinished = list(trees)
     # Each tree gets an equal share of the work. Most are small, so the second round has much more for the others.
-    for entries in (defaults.SHORTAGE_FILES // 5, defaults.SHORTAGE_FILES * 4 // 5):
+    for entries in (defaults.PRESSURE_FILES // 5, defaults.PRESSURE_FILES * 4 // 5):
         waiting, unfinished = unfinished, []
         for path in waiting:
             amounts[path], is_complete = _measure(path, capacity, entries // len(waiting), stop)

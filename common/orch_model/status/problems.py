@@ -14,6 +14,7 @@ from orch_model.services.releases import is_paused_by_failure, is_rollback, rele
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
+from orch_model.status.pressure_problems import blocking_pressure, pressure_problems
 from orch_model.status.problem import (
     ClusterProblem,
     Impact,
@@ -29,7 +30,6 @@ from orch_model.status.request_problems import link_starved_checks, request_prob
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import RECONCILE_ERROR_ADVICE
-from orch_model.status.shortage_problems import blocking_shortage, shortage_problems
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import standby_problems, stranded_standby
 from orch_model.status.upgrade_problems import upgrade_problems
@@ -91,7 +91,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
             nodes[node_id] = problem
     settled.nodes = snapshot.nodes.keys() - nodes.keys()
     services = link_starved_checks(snapshot, service_problems(snapshot, nodes, settled.services))
-    shortages = list(shortage_problems(snapshot))
+    pressures = list(pressure_problems(snapshot))
     found = [
         *_managers(snapshot, nodes),
         *_etcd(snapshot),
@@ -101,12 +101,12 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *standby_problems(snapshot, nodes),
         *failover_problems(snapshot, NO_LEADER),
         *nodes.values(),
-        *shortages,
+        *pressures,
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
         *access_rule_problems(snapshot),
-        *request_problems(snapshot, [*services, *shortages, *nodes.values()]),
+        *request_problems(snapshot, [*services, *pressures, *nodes.values()]),
         *_deploys(snapshot, services),
         *_reconcile_errors(snapshot),
         *_ignored_devices(snapshot),
@@ -162,7 +162,7 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         severity = _WARNING
         summary = "cannot start tasks"
         cause = node_problems(node)
-        caused_by = blocking_shortage(node)
+        caused_by = blocking_pressure(node)
         advice = "Its tasks keep running. Look at orchd's log on that host. If a disk is full, see what uses it."
         command = f"orch system df --node {quote(name)}"
     repair = Repair(RepairKind.REMOVE_NODE, node.id) if is_down else None

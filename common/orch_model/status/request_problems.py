@@ -15,6 +15,7 @@ from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_c
 from orch_model.services.pods import target_chain
 from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
+from orch_model.status.pressure_problems import full_disks
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
 from orch_model.status.request_causes import (
     IN_APPLICATION,
@@ -25,7 +26,6 @@ from orch_model.status.request_causes import (
     likely_dependencies,
     scale_up_command,
 )
-from orch_model.status.shortage_problems import full_disks
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import FailingRoute, Service

@@ -111,7 +111,7 @@ tests:
             exp_annotations:
               summary: "Node n2 cannot start tasks"
               action: "Read the PROBLEMS column of orch node ls."
-  - name: a shortage raises an alert unless its node is down
+  - name: resource pressure raises an alert unless its node is down
     interval: 30s
     input_series:
       - series: 'orch_node_shortage{node="n1", resource="space", instance="m1"}'

@@ -45,9 +45,9 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     accepted.device_problems[:] = _printable(reported.device_problems)
     (accepted.btrfs_problem,) = _printable([reported.btrfs_problem])
     (accepted.firewall_problem,) = _printable([reported.firewall_problem])
-    for shortage in accepted.shortages:
-        (shortage.capacity.path,) = _printable([shortage.capacity.path])
-        for consumer in shortage.consumers:
+    for pressure in accepted.resource_pressures:
+        (pressure.capacity.path,) = _printable([pressure.capacity.path])
+        for consumer in pressure.consumers:
             (consumer.name,) = _printable([consumer.name])
     del accepted.devices[:]
     if sum(len(device.hardware) for device in reported.devices) > _HARDWARE_ENTRIES:

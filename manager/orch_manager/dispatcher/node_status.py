@@ -44,7 +44,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     elif reported:
         check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
     key_notice = drop_taken_key(transaction, node_id, description)
-    _accept_shortages(transaction, description)
+    _accept_pressures(transaction, description)
     was_away = node.description.stop_reason or node.status.state != NodeState.NODE_STATE_READY
     if was_away and not description.stop_reason:
         _reopen_volumes(transaction, node_id)
@@ -70,10 +70,10 @@ def _reopen_volumes(transaction: Transaction, node_id: str) -> None:
             transaction.update(copy)
 
 
-def _accept_shortages(transaction: Transaction, description: NodeDescription) -> None:
+def _accept_pressures(transaction: Transaction, description: NodeDescription) -> None:
     """Records who may see the name of each consumer, whatever the node claims."""
-    for shortage in description.shortages:
-        for consumer in shortage.consumers:
+    for pressure in description.resource_pressures:
+        for consumer in pressure.consumers:
             consumer.team = owner_by_name(transaction, Volume if consumer.kind == "volume" else Service, consumer.name)
 
 

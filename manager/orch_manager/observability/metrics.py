@@ -28,9 +28,9 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
+from orch_model.resource_pressure import RESOURCES
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
-from orch_model.shortages import RESOURCES
 from orch_model.status.backup_problems import is_overdue
 from orch_model.status.standby_problems import is_standby_overdue
 from orch_proto.backups_pb2 import BackupRecord
@@ -342,7 +342,9 @@ class ObjectCollector:
             current = node_status(node)
             counted[current] += 1
             each.add_metric([name or node.id, current], 1)
-            for resource in {item.capacity.resource for item in node.description.shortages}.intersection(RESOURCES):
+            for resource in {item.capacity.resource for item in node.description.resource_pressures}.intersection(
+                RESOURCES
+            ):
                 short.add_metric([name or node.id, resource], 1)
         yield short
         for state, count in counted.items():

@@ -13,8 +13,8 @@ from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.prune_filters import has_label
 from orch_model.reconcile_errors import RECONCILE_ERROR_FILTER
+from orch_model.resource_pressure import hide_consumers
 from orch_model.services.modes import is_standalone
-from orch_model.shortages import hide_consumers
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter

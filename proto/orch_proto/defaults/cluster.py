@@ -150,16 +150,16 @@ NODE_TEXT_LENGTH: Final = _group.add(
     "characters in a node's name or problem", 253, "count", "limit", "the longest DNS name (RFC 1035)"
 )
 NODE_FREE_INODES: Final = _group.add("free inodes needed", 100, "count", "limit", "the files of a few tasks")
-SHORTAGE_PERCENT: Final = _group.add(
-    "usage of a disk or of memory that is a shortage", 90, "%", "default", "unused images are removed before that"
+PRESSURE_PERCENT: Final = _group.add(
+    "usage of a disk or of memory that counts as pressure", 90, "%", "default", "unused images are removed before that"
 )
-SHORTAGE_MS: Final = _group.add("how long that usage must last", 30_000, "ms", "default", "a short peak wakes nobody")
-SHORTAGE_END_PERCENT: Final = _group.add("usage below which a shortage ends", 87, "%", "default", "avoids flapping")
-SHORTAGE_END_MS: Final = _group.add(
+PRESSURE_MS: Final = _group.add("how long that usage must last", 30_000, "ms", "default", "a short peak wakes nobody")
+PRESSURE_END_PERCENT: Final = _group.add("usage below which the pressure ends", 87, "%", "default", "avoids flapping")
+PRESSURE_END_MS: Final = _group.add(
     "how long the lower usage must last", 10_000, "ms", "default", "a repair shows soon"
 )
-SHORTAGE_CONSUMERS: Final = _group.add("consumers named for a shortage", 4, "count", "limit", "they fit in a line")
-SHORTAGE_FILES: Final = _group.add(
+PRESSURE_CONSUMERS: Final = _group.add("consumers named for the pressure", 4, "count", "limit", "they fit in a line")
+PRESSURE_FILES: Final = _group.add(
     "files examined to find them", 500_000, "count", "limit", "a few seconds of CPU time"
 )
 RPC_TIMEOUT_MS: Final = _group.add("unary call", 10_000, "ms", "default", "allows for a sync on a slow disk")

@@ -21,8 +21,8 @@ import pytest
 from orch_network.limits import DNS_ADDRESS
 from orch_proto import defaults
 from support.cluster.playground_driver import Playground, task_processes
+from support.cluster.resource_pressure import HOLDS_MEMORY, nearly_full, short_of_memory
 from support.cluster.route_lab import Lab
-from support.cluster.shortages import HOLDS_MEMORY, nearly_full, short_of_memory
 from support.cluster.web_clients import Site
 
 HOST = "shop.example.com"

@@ -17,7 +17,7 @@ from orch_cli.output.listing import Column, Listing, add_list_options, print_lis
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size
 from orch_docker.list_filters import PRUNE_FILTERS
-from orch_model.shortages import used_percent
+from orch_model.resource_pressure import used_percent
 from orch_proto.node_pb2 import DiskUsage, ImagePruneResult
 from orch_proto.objects_pb2 import NodeState
 from orch_proto.types_pb2 import Capacity

@@ -280,8 +280,10 @@ def test_a_stacks_destination_hears_of_the_full_disk_of_its_volume() -> None:
     snapshot = replace(healthy(replicas=1), stacks={"k": Stack(id="k", annotations={"name": "shop"})})
     snapshot.services["s"].stack_id = "k"
     snapshot.services["s"].spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data")
-    shortage = snapshot.nodes["n1"].description.shortages.add(capacity={"resource": "space", "used": 97, "free": 3})
-    shortage.consumers.add(kind="volume", name="bank_data", amount=90)
+    pressure = snapshot.nodes["n1"].description.resource_pressures.add(
+        capacity={"resource": "space", "used": 97, "free": 3}
+    )
+    pressure.consumers.add(kind="volume", name="bank_data", amount=90)
     (disk,) = find_problems(snapshot)
     time = Timeline(Destination(id="shop", stacks=["shop"]), Destination(id="blog", stacks=["blog"]))
     time.lasts(100, disk)

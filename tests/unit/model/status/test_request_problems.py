@@ -117,7 +117,7 @@ def test_errors_follow_from_a_full_disk(free: int, minutes: int) -> None:
     snapshot = failing()
     node = snapshot.nodes[next(iter(snapshot.tasks.values())).node_id]
     capacity = {"resource": "space", "path": "/var", "used": 100 - free, "free": free}
-    node.description.shortages.add(capacity=capacity, since_unix_ms=NOW - minutes * MINUTE)
+    node.description.resource_pressures.add(capacity=capacity, since_unix_ms=NOW - minutes * MINUTE)
     problem = find_problems(snapshot)[0]
     assert ("disk" in problem.cause) == (not free)
     assert problem.caused_by == (f"node/{node.id}/space/0" if (free, minutes) == (0, 1) else "")

@@ -1,4 +1,4 @@
-"""When a node reports a shortage, and what it blames."""
+"""When a node reports resource pressure, and what it blames."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from orch_agent.host.capacity import read_disks, read_memory
-from orch_agent.host.shortages import ShortageMonitor
+from orch_agent.host.resource_pressure import ResourcePressureMonitor
 from orch_agent.observability.consumers import disk_consumers
 from orch_images.store import ImageStore
 from orch_proto.objects_pb2 import Consumer
@@ -20,7 +20,7 @@ from support.simulation.virtual_time import run
 pytestmark = pytest.mark.guarantee("the status is true")
 
 
-def test_a_shortage_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
+def test_pressure_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
     """Neither a peak, a figure that hovers, a slow measurement nor a restart changes the status."""
 
     async def daemon(*phases: tuple[int, int]) -> list[list[int]]:
@@ -32,10 +32,10 @@ def test_a_shortage_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
             return [Consumer(kind="logs", amount=50), Consumer(kind="cache")]
 
         def report() -> None:
-            reports.append([len(each.consumers) for each in monitor.shortages])
+            reports.append([len(each.consumers) for each in monitor.pressures])
 
         reports: list[list[int]] = []
-        monitor = ShortageMonitor(tmp_path / "shortages", read, find)
+        monitor = ResourcePressureMonitor(tmp_path / "pressures", read, find)
         report()
         running = asyncio.create_task(monitor.run(report))
         for phase in phases:
@@ -53,7 +53,7 @@ def test_a_shortage_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
 
 
 def test_each_full_disk_keeps_its_number(tmp_path: Path) -> None:
-    """The number identifies its problem. A later shortage takes the lowest that is free."""
+    """The number identifies its problem. A later one takes the lowest that is free."""
     used = dict.fromkeys("abc", 0)
 
     async def read() -> list[Capacity]:
@@ -66,9 +66,9 @@ def test_each_full_disk_keeps_its_number(tmp_path: Path) -> None:
         async def numbers(**percents: int) -> dict[str, int]:
             used.update(percents)
             await asyncio.sleep(200)
-            return {each.capacity.path: each.number for each in monitor.shortages}
+            return {each.capacity.path: each.number for each in monitor.pressures}
 
-        monitor = ShortageMonitor(tmp_path / "shortages", read, find)
+        monitor = ResourcePressureMonitor(tmp_path / "pressures", read, find)
         running = asyncio.create_task(monitor.run(lambda: None))
         assert await numbers(a=99) == {"a": 0}
         assert await numbers(b=95) == {"a": 0, "b": 1}
@@ -85,13 +85,15 @@ def test_a_pool_that_cannot_grow_is_short_of_space(tmp_path: Path) -> None:
     pool = Capacity(resource="space", path="pool", used=40, free=60, cannot_grow=True)
 
     async def scenario() -> None:
-        monitor = ShortageMonitor(tmp_path / "shortages", AsyncMock(return_value=[pool]), AsyncMock(return_value=[]))
+        monitor = ResourcePressureMonitor(
+            tmp_path / "pressures", AsyncMock(return_value=[pool]), AsyncMock(return_value=[])
+        )
         running = asyncio.create_task(monitor.run(lambda: None))
         await asyncio.sleep(60)
-        assert [each.capacity.cannot_grow for each in monitor.shortages] == [True]
+        assert [each.capacity.cannot_grow for each in monitor.pressures] == [True]
         pool.cannot_grow = False
         await asyncio.sleep(60)
-        assert not monitor.shortages
+        assert not monitor.pressures
         running.cancel()
         await asyncio.wait([running])
 
@@ -113,7 +115,7 @@ def test_a_volume_with_too_many_files_does_not_hide_the_others(tmp_path: Path, m
 
     assert measure()["many"] == (150, False)
     assert "files" in measure()
-    monkeypatch.setattr("orch_proto.defaults.SHORTAGE_FILES", 150)
+    monkeypatch.setattr("orch_proto.defaults.PRESSURE_FILES", 150)
     found = measure()
     assert (found["many"][1], found["few"], found["logs"]) == (True, (30, False), (3, False))
     assert "files" not in found

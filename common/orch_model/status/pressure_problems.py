@@ -1,4 +1,4 @@
-"""Words the shortages that nodes report: of space, inodes and memory."""
+"""Describes the disk pressure and memory pressure that nodes report."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import replace
 from shlex import quote
 from typing import Final, NamedTuple
 
+from orch_model.resource_pressure import RESOURCES, is_full_disk, used_percent
 from orch_model.services.modes import slot_of
 from orch_model.services.releases import active_specs
-from orch_model.shortages import RESOURCES, is_full_disk, used_percent
 from orch_model.status.problem import ClusterProblem, Impact, Severity
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import Consumer, Node, Shortage
+from orch_proto.objects_pb2 import Consumer, Node, ResourcePressure
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Capacity
 from orch_support.units import format_size_bytes
 
@@ -70,16 +70,18 @@ _WORDINGS: Final = {
 _NAMED_KINDS: Final = ("volume", "service", "container")
 
 
-def shortage_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields the shortages of the nodes that are up."""
-    nodes = [node for node in snapshot.nodes.values() if node.description.shortages and node.id not in snapshot.down]
+def pressure_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields a problem for each resource under pressure on the nodes that are up."""
+    nodes = [
+        node for node in snapshot.nodes.values() if node.description.resource_pressures and node.id not in snapshot.down
+    ]
     stacks = _stacks_with_volumes(snapshot) if nodes else {}
     for node in nodes:
-        for shortage in node.description.shortages:
-            if shortage.capacity.resource not in RESOURCES:
+        for pressure in node.description.resource_pressures:
+            if pressure.capacity.resource not in RESOURCES:
                 continue
-            problem = _problem(node, snapshot.node_name(node.id), shortage)
-            if shortage.capacity.resource != "memory" and node.id in stacks:
+            problem = _problem(node, snapshot.node_name(node.id), pressure)
+            if pressure.capacity.resource != "memory" and node.id in stacks:
                 impact = Impact(frozenset(stacks[node.id]), problem.summary, advice=_ASK_ADMIN)
                 problem = replace(problem, impact=impact)
             yield problem
@@ -100,27 +102,27 @@ def _stacks_with_volumes(snapshot: Snapshot) -> dict[str, set[str]]:
     return found
 
 
-def blocking_shortage(node: Node) -> str:
-    """Returns the key of the shortage that explains why a node cannot start tasks, or an empty string."""
-    disks = (each for each in node.description.shortages if each.blocks_tasks)
+def blocking_pressure(node: Node) -> str:
+    """Returns the key of the disk pressure problem that explains why a node cannot start tasks, or an empty string."""
+    disks = (each for each in node.description.resource_pressures if each.blocks_tasks)
     return next((_key(node, each) for each in disks if each.capacity.resource in RESOURCES), "")
 
 
 def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
-    """Yields those shortages of a node that are bad enough for writes to fail."""
-    for shortage in node.description.shortages:
-        capacity = shortage.capacity
-        if capacity.resource in RESOURCES and (shortage.blocks_tasks or is_full_disk(capacity)):
-            yield _problem(node, snapshot.node_name(node.id), shortage)
+    """Yields a node's disk pressure problems that are bad enough for writes to fail."""
+    for pressure in node.description.resource_pressures:
+        capacity = pressure.capacity
+        if capacity.resource in RESOURCES and (pressure.blocks_tasks or is_full_disk(capacity)):
+            yield _problem(node, snapshot.node_name(node.id), pressure)
 
 
-def _key(node: Node, shortage: Shortage) -> str:
+def _key(node: Node, pressure: ResourcePressure) -> str:
     """With paths as keys, a node could add to the stored announcements without end."""
-    return f"node/{node.id}/{shortage.capacity.resource}/{shortage.number}"
+    return f"node/{node.id}/{pressure.capacity.resource}/{pressure.number}"
 
 
-def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
-    capacity = shortage.capacity
+def _problem(node: Node, name: str, pressure: ResourcePressure) -> ClusterProblem:
+    capacity = pressure.capacity
     percent = f"{used_percent(capacity):.0f}%"
     left = f"{_amount(capacity, capacity.free)} of {_amount(capacity, capacity.used + capacity.free)}"
     fallback = _ANY_DISK
@@ -134,11 +136,11 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
         cause = f"{capacity.path} has {left} free, and its file gets no more space"
     else:
         summary, cause = f"has a disk that is {percent} full", f"{capacity.path} has {left} free"
-    if shortage.consumers:
-        is_most = sum(each.amount for each in shortage.consumers) > capacity.used / 2
+    if pressure.consumers:
+        is_most = sum(each.amount for each in pressure.consumers) > capacity.used / 2
         cause += "; most is used by " if is_most else "; its many consumers include "
-        cause += ", ".join(_consumer(capacity, each, fallback) for each in shortage.consumers)
-    largest = next(iter(shortage.consumers), Consumer())
+        cause += ", ".join(_consumer(capacity, each, fallback) for each in pressure.consumers)
+    largest = next(iter(pressure.consumers), Consumer())
     wording = _WORDINGS.get(largest.kind, fallback)
     if capacity.cannot_grow:
         wording = _WORDINGS["snapshots"]
@@ -147,7 +149,7 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
     option = "--inodes" if capacity.resource == "inodes" else "-h"
     du = f"du -x -d2 {option} $(stat -c %m {quote(capacity.path)})"
     return ClusterProblem(
-        _key(node, shortage),
+        _key(node, pressure),
         Severity.WARNING,
         "node",
         name,
@@ -155,7 +157,7 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
         cause,
         wording.advice.format(name=quote(largest.name), node=quote(name), du=du),
         wording.command.format(node=quote(name)),
-        since_unix_ms=shortage.since_unix_ms,
+        since_unix_ms=pressure.since_unix_ms,
     )
 
 

@@ -1,4 +1,4 @@
-"""What nodes, managers and clients share about a node's shortages of space, inodes and memory."""
+"""What nodes, managers and clients share about a node's resource pressure: a lack of space, inodes or memory."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import Capacity
 
 RESOURCES: Final = ("space", "inodes", "memory")
-#: Gives orchd a path on a file system that is never a shortage. A playground names the disk of its host.
+#: Gives orchd a path on a file system that never counts as disk pressure. A playground names the disk of its host.
 IGNORED_DISK_VARIABLE: Final = "ORCHD_IGNORED_DISK"
 #: Gives orchd the free space of its loopback image, in bytes. A playground keeps its pools small.
 POOL_HEADROOM_VARIABLE: Final = "ORCHD_POOL_HEADROOM"
@@ -28,7 +28,7 @@ def is_full_disk(capacity: Capacity) -> bool:
 
 def hide_consumers(node: Node, may_see: Callable[[str], bool]) -> None:
     """Removes the names of the consumers whose teams the reader may not see, in place."""
-    for shortage in node.description.shortages:
-        for consumer in shortage.consumers:
+    for pressure in node.description.resource_pressures:
+        for consumer in pressure.consumers:
             if not may_see(consumer.team):
                 consumer.name = consumer.team = ""

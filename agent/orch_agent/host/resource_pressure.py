@@ -1,4 +1,7 @@
-"""Decides whether the node is short of space, inodes or memory (decision 101)."""
+"""Decides whether the node is under disk pressure (space or inodes) or memory pressure (decision 101).
+
+Pressure means high usage, as in Kubernetes. It is not the kernel's pressure stall information (PSI).
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,10 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from orch_model.shortages import is_full_disk, used_percent
+from orch_model.resource_pressure import is_full_disk, used_percent
 from orch_model.status.alarm import Alarm
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Consumer, NodeDescription, Shortage
+from orch_proto.objects_pb2 import Consumer, NodeDescription, ResourcePressure
 from orch_proto.types_pb2 import Capacity
 from orch_support import loggers
 from orch_support.cancellation import TaskGroup
@@ -25,7 +28,7 @@ from orch_support.waiting import until_tick_s
 _log = loggers.get("node")
 #: A multiple of the other checks' interval, so that an idle node wakes no more often.
 _INTERVAL_S: Final = 2 * defaults.NODE_CHECK_INTERVAL_MS / 1000
-#: A shortage is described again when it has changed by this many percentage points.
+#: Pressure on a resource is described again when it has changed by this many percentage points.
 _MARKED_CHANGE: Final = 2
 #: How often its consumers are measured if it does not change.
 _REFRESH_MINUTES: Final = 15
@@ -33,11 +36,11 @@ _REFRESH_MINUTES: Final = 15
 _Key = tuple[str, str]
 
 
-class ShortageMonitor:
-    """Keeps the node's shortages.
+class ResourcePressureMonitor:
+    """Tracks which of the node's resources are under pressure.
 
     Args:
-        file: keeps them for the next orchd. It must not be on a disk that may be full.
+        file: keeps that state for the next orchd. It must not be on a disk that may be full.
         read: returns the present figures.
         find_consumers: returns what uses a resource. It may take long.
     """
@@ -51,21 +54,21 @@ class ShortageMonitor:
         self._file = file
         self._read = read
         self._find_consumers = find_consumers
-        self._shortages: dict[_Key, Shortage] = {}
+        self._pressures: dict[_Key, ResourcePressure] = {}
         with suppress(OSError, DecodeError):
             saved = NodeDescription.FromString(file.read_bytes())
-            self._shortages = {_key(each.capacity): each for each in saved.shortages}
-        #: The latest figures that were high. A short dip must not be reported as the extent of a shortage.
-        self._readings = {key: each.capacity for key, each in self._shortages.items()}
-        self._alarms = dict.fromkeys(self._shortages, Alarm(is_raised=True))
+            self._pressures = {_key(each.capacity): each for each in saved.resource_pressures}
+        #: The latest figures that were high. A short dip must not be reported as the extent of the pressure.
+        self._readings = {key: each.capacity for key, each in self._pressures.items()}
+        self._alarms = dict.fromkeys(self._pressures, Alarm(is_raised=True))
 
     @property
-    def shortages(self) -> list[Shortage]:
-        """What the node is short of."""
-        return list(self._shortages.values())
+    def pressures(self) -> list[ResourcePressure]:
+        """The resources that are under pressure."""
+        return list(self._pressures.values())
 
     async def run(self, on_change: Callable[[], None]) -> None:
-        """Takes readings until cancelled, and calls `on_change` whenever `shortages` changes."""
+        """Takes readings until cancelled, and calls `on_change` whenever `pressures` changes."""
         describing: dict[_Key, asyncio.Task[None]] = {}
         async with TaskGroup() as group:
             while True:
@@ -75,9 +78,9 @@ class ShortageMonitor:
                     _log.warning("node.capacity_unknown", why=str(error))
                 else:
                     self._evaluate(readings, on_change)
-                    for key in describing.keys() - self._shortages.keys():
+                    for key in describing.keys() - self._pressures.keys():
                         describing.pop(key).cancel()
-                    for key in self._shortages.keys() - describing.keys():
+                    for key in self._pressures.keys() - describing.keys():
                         describing[key] = group.create_task(self._describe(key, on_change))
                 await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
@@ -86,37 +89,40 @@ class ShortageMonitor:
         self._alarms = {
             key: _after(self._alarms.get(key, Alarm()), reading, now_s) for key, reading in readings.items()
         }
-        self._readings |= {key: each for key, each in readings.items() if _is_high(each, defaults.SHORTAGE_END_PERCENT)}
+        self._readings |= {key: each for key, each in readings.items() if _is_high(each, defaults.PRESSURE_END_PERCENT)}
         raised = {key for key, alarm in self._alarms.items() if alarm.is_raised}
-        for key in raised.symmetric_difference(self._shortages):
+        for key in raised.symmetric_difference(self._pressures):
             resource, path = key
             if key in raised:
-                taken = {each.number for each in self.shortages if each.capacity.resource == resource}
+                taken = {each.number for each in self.pressures if each.capacity.resource == resource}
                 number = next(each for each in count() if each not in taken)
-                self._shortages[key] = Shortage(
+                self._pressures[key] = ResourcePressure(
                     capacity=self._readings[key], since_unix_ms=now_unix_ms(), number=number
                 )
-                _log.warning("node.shortage", resource=resource, path=path)
+                _log.warning("node.resource_pressure", resource=resource, path=path)
             else:
-                del self._shortages[key]
-                _log.info("node.shortage_ended", resource=resource, path=path)
+                del self._pressures[key]
+                _log.info("node.resource_pressure_ended", resource=resource, path=path)
             self._publish(on_change)
 
     async def _describe(self, key: _Key, on_change: Callable[[], None]) -> None:
-        """Keeps the figures and consumers of a shortage roughly current. Each change costs the managers a write."""
+        """Keeps the figures and consumers of a resource under pressure roughly current.
+
+        Each change costs the managers a write.
+        """
         while True:
-            old = self._shortages[key]
-            new = Shortage(capacity=self._readings[key], since_unix_ms=old.since_unix_ms, number=old.number)
+            old = self._pressures[key]
+            new = ResourcePressure(capacity=self._readings[key], since_unix_ms=old.since_unix_ms, number=old.number)
             try:
                 found = await self._find_consumers(new.capacity)
-            except Exception as error:  # the shortage matters more than its details
+            except Exception as error:  # the pressure matters more than its details
                 _log.exception("node.consumers_unknown", error)
                 found = old.consumers
             # What has less than a hundredth explains nothing.
             notable = (each for each in found if each.is_partial or each.amount * 100 >= new.capacity.used)
-            new.consumers.extend(sorted(notable, key=lambda each: -each.amount)[: defaults.SHORTAGE_CONSUMERS])
+            new.consumers.extend(sorted(notable, key=lambda each: -each.amount)[: defaults.PRESSURE_CONSUMERS])
             if self._has_moved(key) or _names(new) != _names(old):
-                self._shortages[key] = new
+                self._pressures[key] = new
                 self._publish(on_change)
             for _ in range(_REFRESH_MINUTES):
                 await asyncio.sleep(60)
@@ -124,20 +130,22 @@ class ShortageMonitor:
                     break
 
     def _has_moved(self, key: _Key) -> bool:
-        now, reported = self._readings[key], self._shortages[key].capacity
+        now, reported = self._readings[key], self._pressures[key].capacity
         is_marked = abs(used_percent(now) - used_percent(reported)) >= _MARKED_CHANGE
         return is_marked or now.cannot_grow != reported.cannot_grow or is_full_disk(now) != is_full_disk(reported)
 
     def _publish(self, on_change: Callable[[], None]) -> None:
         with suppress(OSError):  # the next orchd then evaluates the readings again
-            write_file(self._file, NodeDescription(shortages=self.shortages).SerializeToString(), durable=False)
+            write_file(
+                self._file, NodeDescription(resource_pressures=self.pressures).SerializeToString(), durable=False
+            )
         on_change()
 
 
 def _after(alarm: Alarm, reading: Capacity, now_s: float) -> Alarm:
-    percent, duration_ms = defaults.SHORTAGE_PERCENT, defaults.SHORTAGE_MS
+    percent, duration_ms = defaults.PRESSURE_PERCENT, defaults.PRESSURE_MS
     if alarm.is_raised:
-        percent, duration_ms = defaults.SHORTAGE_END_PERCENT, defaults.SHORTAGE_END_MS
+        percent, duration_ms = defaults.PRESSURE_END_PERCENT, defaults.PRESSURE_END_MS
     return alarm.after(now_s, is_bad=_is_high(reading, percent), duration_s=duration_ms / 1000)
 
 
@@ -149,5 +157,5 @@ def _key(capacity: Capacity) -> _Key:
     return capacity.resource, capacity.path
 
 
-def _names(shortage: Shortage) -> list[tuple[str, str]]:
-    return [(each.kind, each.name) for each in shortage.consumers]
+def _names(pressure: ResourcePressure) -> list[tuple[str, str]]:
+    return [(each.kind, each.name) for each in pressure.consumers]

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from support.cluster.playground_driver import Playground, wait_for
-from support.cluster.shortages import HOLDS_MEMORY, nearly_full, short_of_memory
+from support.cluster.resource_pressure import HOLDS_MEMORY, nearly_full, short_of_memory
 
 STACK = f"{{services: {{db: {{{HOLDS_MEMORY}, volumes: ['data:/data']}}}}, volumes: {{data: {{}}}}}}"
 
 
 @pytest.mark.long
-def test_shortages_are_named_and_survive_a_restart(clean: Playground) -> None:
+def test_resource_pressure_is_named_and_survives_a_restart(clean: Playground) -> None:
     def status() -> str:
         return clean.orch("status", ok=False).stdout
 
@@ -26,7 +26,7 @@ def test_shortages_are_named_and_survive_a_restart(clean: Playground) -> None:
     with nearly_full(clean.node, volume), short_of_memory(clean.node), clean.team("shop"):
         member = clean.user("dave", "--team", "shop")
         assert " 97% " in clean.orch("system", "df").stdout
-        wait_for(names_both, "both shortages", 90)
+        wait_for(names_both, "disk pressure and memory pressure", 90)
         seen = clean.orch("status", ok=False, env=member).stdout
         assert "97% full" in seen
         assert "big_" not in seen + clean.orch("node", "inspect", "node-1", env=member).stdout

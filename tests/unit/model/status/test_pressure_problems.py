@@ -1,4 +1,4 @@
-"""What `find_problems` says about a node's shortages."""
+"""What `find_problems` says about a node's resource pressure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 from orch._status import find_status
 from orch_gateway.web.rows import RowTables
 from orch_model.request_limits.check import violations
-from orch_model.shortages import hide_consumers
+from orch_model.resource_pressure import hide_consumers
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Consumer, Stack, Task
@@ -18,7 +18,7 @@ from support.status.snapshots import healthy, only
 def _filled_by(*consumers: Consumer) -> Snapshot:
     snapshot = healthy(replicas=1)
     disk = Capacity(resource="space", path="/state", used=97 << 30, free=3 << 30)
-    snapshot.nodes["n2"].description.shortages.add(capacity=disk, consumers=consumers)
+    snapshot.nodes["n2"].description.resource_pressures.add(capacity=disk, consumers=consumers)
     return snapshot
 
 
@@ -49,12 +49,12 @@ def test_a_team_sees_only_its_own_names() -> None:
     assert "admin" in only(snapshot).advice
 
 
-def test_a_full_disk_follows_from_the_shortage_but_a_power_cut_does_not() -> None:
+def test_a_full_disk_follows_from_the_pressure_but_a_power_cut_does_not() -> None:
     snapshot = _filled_by()
     key = only(snapshot).key
     node = snapshot.nodes["n2"]
     node.description.problems.append("/state is full")
-    node.description.shortages[0].blocks_tasks = True
+    node.description.resource_pressures[0].blocks_tasks = True
     assert {each.key: each.caused_by for each in find_problems(snapshot)} == {key: "", "node/n2": key}
     node.status.state = NODE_STATE_DOWN
     assert not only(replace(snapshot)).caused_by
@@ -63,26 +63,26 @@ def test_a_full_disk_follows_from_the_shortage_but_a_power_cut_does_not() -> Non
 def test_a_node_cannot_invent_new_problems_without_end() -> None:
     """Each key is announced and stored, and those of a failed node are not cleared."""
     snapshot = _filled_by()
-    shortages = snapshot.nodes["n2"].description.shortages
-    shortages.append(shortages[0])
-    shortages[1].number = 1
+    pressures = snapshot.nodes["n2"].description.resource_pressures
+    pressures.append(pressures[0])
+    pressures[1].number = 1
     keys: set[str] = set()
     for number in range(10):
-        shortages[1].capacity.path = f"/{number}"
+        pressures[1].capacity.path = f"/{number}"
         keys.update(each.key for each in find_problems(snapshot))
     assert len(keys) == 2
-    assert not list(violations(shortages[1]))
-    shortages[1].number = 16
-    assert list(violations(shortages[1]))
+    assert not list(violations(pressures[1]))
+    pressures[1].number = 16
+    assert list(violations(pressures[1]))
 
 
 def test_a_disk_keeps_its_key_when_another_recovers() -> None:
     """Otherwise the recovery would be announced for the disk that is still full."""
     snapshot = _filled_by()
-    shortages = snapshot.nodes["n2"].description.shortages
-    shortages.add(capacity=Capacity(resource="space", path="/volumes", used=99, free=1), number=1)
+    pressures = snapshot.nodes["n2"].description.resource_pressures
+    pressures.add(capacity=Capacity(resource="space", path="/volumes", used=99, free=1), number=1)
     (key,) = (each.key for each in find_problems(snapshot) if "/volumes" in each.cause)
-    del shortages[0]
+    del pressures[0]
     assert only(snapshot).key == key
 
 
