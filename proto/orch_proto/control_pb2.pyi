@@ -980,7 +980,7 @@ class Traffic(_message.Message):
     """The averages of the last 30 seconds."""
     errors_per_second: _builtins.float
     in_flight: _builtins.int
-    """The requests that were open at the nodes' last reports, including WebSockets and held requests."""
+    """The requests that were open at the nodes' last reports, including WebSockets and queued requests."""
     def __init__(
         self,
         *,

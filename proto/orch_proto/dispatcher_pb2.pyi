@@ -418,7 +418,7 @@ class AgentMessage(_message.Message):
     CALL_RESULT_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
-    REQUESTS_HELD_FIELD_NUMBER: _builtins.int
+    REQUESTS_QUEUED_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def open(self) -> Global___SessionOpen: ...
@@ -435,7 +435,7 @@ class AgentMessage(_message.Message):
     @_builtins.property
     def applied(self) -> Global___Applied: ...
     @_builtins.property
-    def requests_held(self) -> Global___RequestsHeld: ...
+    def requests_queued(self) -> Global___RequestsQueued: ...
     @_builtins.property
     def leases(self) -> Global___LeaseRequest: ...
     def __init__(
@@ -448,14 +448,14 @@ class AgentMessage(_message.Message):
         call_result: _node_pb2.NodeCallResult | None = ...,
         leaving: Global___Leaving | None = ...,
         applied: Global___Applied | None = ...,
-        requests_held: Global___RequestsHeld | None = ...,
+        requests_queued: Global___RequestsQueued | None = ...,
         leases: Global___LeaseRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leases", b"leases", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leases", b"leases", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_queued", b"requests_queued", "statuses", b"statuses"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leases", b"leases", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leases", b"leases", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_queued", b"requests_queued", "statuses", b"statuses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "requests_held", "leases"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "requests_queued", "leases"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -584,7 +584,7 @@ class RouteCounts(_message.Message):
 Global___RouteCounts: _TypeAlias = RouteCounts  # noqa: Y015
 
 @_typing.final
-class RequestsHeld(_message.Message):
+class RequestsQueued(_message.Message):
     """Requests are waiting for a task of these services. Sent at once, and repeated while they wait."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -603,7 +603,7 @@ class RequestsHeld(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RequestsHeld: _TypeAlias = RequestsHeld  # noqa: Y015
+Global___RequestsQueued: _TypeAlias = RequestsQueued  # noqa: Y015
 
 @_typing.final
 class Applied(_message.Message):
@@ -1736,7 +1736,7 @@ class ServiceEndpoints(_message.Message):
     stack_id: _builtins.str
     """Tasks of this stack prefer the service to others with the same name. Empty outside a stack."""
     idle_after_ms: _builtins.int
-    """If it is not 0, the node reports held requests at once."""
+    """If it is not 0, the node reports queued requests at once."""
     stack_name: _builtins.str
     """For the labels of metrics. Empty outside a stack."""
     has_pending_ports: _builtins.bool

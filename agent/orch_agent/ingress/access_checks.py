@@ -1,6 +1,6 @@
 """The parts of HAProxy's configuration that apply access rules. access_checks.lua has their actions.
 
-They deny in the frontend, so a route's backend neither counts nor holds a stranger's request.
+They deny in the frontend, so a route's backend neither counts nor queues a stranger's request.
 HAProxy carries on after an error in Lua, so a rule after each action denies unless it has finished.
 """
 
@@ -81,13 +81,13 @@ if needs_address !{{ var(txn.rules_id),concat(/allow/,req.address),{_LOOKUP} -m 
   http-request lua.login if needs_login
   http-request {_UNAVAILABLE} if needs_login !{{ var(txn.admitted) -m found }}"""
 
-#: If a request has got other access rules while it was held, its client repeats it. Passing it on would fail open:
+#: If a request has got other access rules while it was queued, its client repeats it. Passing it on would fail open:
 #: if the successor's socket takes no connection, HAProxy tries a task instead.
-AFTER_HOLD: Final = f"""\
-http-request lua.compare_access_rules if {{ var(txn.hold) -m found }}
+AFTER_QUEUE: Final = f"""\
+http-request lua.compare_access_rules if {{ var(txn.queued) -m found }}
   http-request redirect prefix https://%[req.fhdr(host)] code 307 \
 if {{ var(txn.has_new_rules) -m found }} !{{ var(txn.is_question) -m found }}
-  http-request {_UNAVAILABLE} if {{ var(txn.hold) -m found }} !{{ var(txn.is_compared) -m found }}"""
+  http-request {_UNAVAILABLE} if {{ var(txn.queued) -m found }} !{{ var(txn.is_compared) -m found }}"""
 
 #: A request that is passed on keeps its password for the successor. A question already has its headers.
 TO_TASK: Final = f"""\
@@ -111,7 +111,7 @@ ADD_LOGIN_COOKIES: Final = "\n  ".join(
 )
 
 
-def script(hold_ms: int) -> str:
+def script(queue_timeout_ms: int) -> str:
     """Returns access_checks.lua, after the constants that it needs."""
     constants = {
         "ROUTES_MAP": repr(ROUTES_MAP),
@@ -119,8 +119,8 @@ def script(hold_ms: int) -> str:
         "ACCESS_RULES_MAP": repr(ACCESS_RULES_MAP),
         "SUCCESSOR_SOCKET": repr(SUCCESSOR_SOCKET),
         "IDENTITY_PREFIXES": f"{{{', '.join(map(repr, _IDENTITY_PREFIXES))}}}",
-        # A question may be held twice, and must then connect and get its answer.
-        "QUESTION_S": 2 * (hold_ms + defaults.ROUTE_LOGIN_MS) // 1000,
+        # A question may be queued twice, and must then connect and get its answer.
+        "QUESTION_S": 2 * (queue_timeout_ms + defaults.ROUTE_LOGIN_MS) // 1000,
     }
     head = "".join(f"local {name} = {value}\n" for name, value in constants.items())
     return route_entry.LUA_FIELDS + head + Path(__file__).with_name("access_checks.lua").read_text()

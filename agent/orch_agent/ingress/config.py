@@ -10,7 +10,7 @@ from typing import Final
 from orch_agent.ingress import access_checks, error_pages, front_rules, route_entry, sticky
 from orch_agent.ingress.desired import ServerKey, address_pattern
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
-from orch_agent.ingress.maps import DRAINING, HOLDING_MAP, HOSTS_MAP, ROUTES_MAP, SETTINGS_MAP, STOPPED, TRUSTED_MAP
+from orch_agent.ingress.maps import DRAINING, HOSTS_MAP, QUEUE_MAP, ROUTES_MAP, SETTINGS_MAP, STOPPED, TRUSTED_MAP
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
@@ -104,36 +104,38 @@ _COUNT_TIME: Final = "\n  ".join(
 )
 #: The copy of access_checks.lua that HAProxy loads. It keeps the name that it has on existing nodes.
 ACCESS_SCRIPT_FILE: Final = "guards.lua"
+#: The script that queues requests. Like the other files on a node, it keeps its older name.
+QUEUE_SCRIPT_FILE: Final = "hold.lua"
 _LOOPBACK: Final = ("127.0.0.0/8", "::1")
 #: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
 _PRIVATE: Final = (
     "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7", "169.254.0.0/16", "fe80::/10",
 )  # fmt: skip
 
-# Holds a request until its backend has a server. It logs at the level "debug", because others also go to stderr.
-# Held requests are released 10 ms apart, because a burst would overflow a small listen queue.
-_HOLD: Final = """\
-local woken, turns, holding = {}, {}, Map.new("HOLDING_MAP", Map._str)
-core.register_action("hold", {"http-req"}, function(txn)
+# Queues a request until its backend has a server. It logs at the level "debug", because others also go to stderr.
+# Queued requests are released 10 ms apart, because a burst would overflow a small listen queue.
+_QUEUE_SCRIPT: Final = """\
+local woken, turns, queued = {}, {}, Map.new("QUEUE_MAP", Map._str)
+core.register_action("queue_request", {"http-req"}, function(txn)
   local route = txn:get_var("txn.route")
   local backend, service = route:match(FIELD.backend), route:match(FIELD.service_id)
-  local deadline = txn.f:date(0, "ms") + HOLD_MS
-  while holding:lookup(backend) and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
-    if holding:lookup(backend) == "STOPPED" then return end
+  local deadline = txn.f:date(0, "ms") + QUEUE_TIMEOUT_MS
+  while queued:lookup(backend) and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
+    if queued:lookup(backend) == "STOPPED" then return end
     if woken[backend] ~= core.now().sec then
       woken[backend] = core.now().sec
       core.log(core.debug, "wake " .. service)
     end
     turns[backend] = nil
     core.msleep(25)
-    if not holding:lookup(backend) then
+    if not queued:lookup(backend) then
       local now = txn.f:date(0, "ms")
       turns[backend] = math.max(turns[backend] or 0, now - 10) + 10
       core.msleep((turns[backend] - now) % 3000 + 1) -- HAProxy 3.0 hangs on 0
     end
   end
 end)
-""".replace("HOLDING_MAP", HOLDING_MAP).replace("STOPPED", STOPPED)
+""".replace("QUEUE_MAP", QUEUE_MAP).replace("STOPPED", STOPPED)
 
 # Every request pays for the first test of each condition, so that is the one that is cheap and rarely true.
 _MAIN: Final = rf"""
@@ -145,7 +147,7 @@ global
   stats socket "$RUNTIME_SOCKET" level admin
   stats timeout 1h
   default-path origin "$DIRECTORY"
-  lua-load-per-thread "$DIRECTORY/hold.lua"
+  lua-load-per-thread "$DIRECTORY/{QUEUE_SCRIPT_FILE}"
   lua-load-per-thread "$DIRECTORY/{ACCESS_SCRIPT_FILE}"
   log ring@{LOG_RING} local0
   ssl-default-bind-options ssl-min-ver TLSv1.2
@@ -258,7 +260,7 @@ backend successor from relay
   # It has nothing to do with this backend, but each section can have only one.
   stick-table type string len 128 size 50k expire 1m store conn_cur
 
-# Redirects and holding happen in the route's backend, which therefore counts them.
+# Redirects and queueing happen in the route's backend, which therefore counts them.
 defaults route
   mode http
   balance roundrobin
@@ -286,11 +288,11 @@ defaults route
   http-request redirect prefix https://%[var(txn.host)] code 308 \
 if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request set-var(txn.started) date(0,ms)
-  http-request set-var(txn.hold) be_name,map({HOLDING_MAP}) if !redirects
-  http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
-  http-request lua.hold if {{ var(txn.hold) -m str {DRAINING} }}
-  http-request lua.hold if {{ var(txn.hold) -m found }}
-  {access_checks.AFTER_HOLD}
+  http-request set-var(txn.queued) be_name,map({QUEUE_MAP}) if !redirects
+  http-request deny deny_status 503 if {{ var(txn.queued) -m found }} {{ be_conn gt CROWD }}
+  http-request lua.queue_request if {{ var(txn.queued) -m str {DRAINING} }}
+  http-request lua.queue_request if {{ var(txn.queued) -m found }}
+  {access_checks.AFTER_QUEUE}
   # The request of a gRPC stream stays open, and newer versions take its silence for an upload that has stalled.
   # In the frontend, this rule would have no effect.
 .if version_atleast(2.9)
@@ -300,7 +302,7 @@ if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   # Such a request also loses its forged headers: if the successor takes no connection, HAProxy tries a task instead.
   acl passed_on var(txn.is_passed_on) -m found
   http-request return {error_pages.MAINTENANCE} \
-if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }} !passed_on
+if {{ var(txn.queued) -m found }} {{ be_name,map({QUEUE_MAP}) -m str {STOPPED} }} !passed_on
   http-request set-path "%[{route_entry.field("prefix_to_strip")},concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" \
 if strips !passed_on
   http-request redirect prefix https://%[{route_entry.field("redirect")}] code 308 if redirects !passed_on
@@ -339,20 +341,20 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
     return [f"  acl {name} {sample} -m ip {address_pattern(subnet)}" for subnet in subnets]
 
 
-def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
+def fixed_files(queue_timeout_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
-    hold = route_entry.LUA_FIELDS + _HOLD.replace("HOLD_MS", str(hold_ms))
-    access_script = access_checks.script(hold_ms)
+    queue_script = route_entry.LUA_FIELDS + _QUEUE_SCRIPT.replace("QUEUE_TIMEOUT_MS", str(queue_timeout_ms))
+    access_script = access_checks.script(queue_timeout_ms)
     main = _MAIN.replace("CROWD", str(crowd))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)
     main = main.replace("CLIENT_ACLS", "\n".join(acls))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
-    checksum = zlib.crc32("".join((hold, access_script, main, *error_pages.FILES.values())).encode())
+    checksum = zlib.crc32("".join((queue_script, access_script, main, *error_pages.FILES.values())).encode())
     return {
         **error_pages.FILES,
-        "hold.lua": hold,
+        QUEUE_SCRIPT_FILE: queue_script,
         ACCESS_SCRIPT_FILE: access_script,
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
         f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",  # read last, so errors in others are still printed

@@ -22,7 +22,7 @@ from orch_agent.ingress.connections import abort_connections
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.dropped import DROPPED, count_dropped, with_dropped_as_errors
-from orch_agent.ingress.maps import DRAINING, EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, ROUTES_MAP, STICKY_MAP, STOPPED, Map
+from orch_agent.ingress.maps import DRAINING, EMPTY, HOSTS_MAP, MAPS, QUEUE_MAP, ROUTES_MAP, STICKY_MAP, STOPPED, Map
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, FAILED_CALLS, TIME_COUNTERS, Sample
 from orch_agent.ingress.route_table import RouteTable
@@ -175,7 +175,7 @@ class Driver:
                 continue
             if row[_OPEN_REQUESTS] == "0":
                 self.free.append(name)
-            else:  # it holds requests for a removed route, which must not reach the next one's tasks
+            else:  # it queues requests for a removed route, which must not reach the next one's tasks
                 self._use(name, _UNKNOWN_SERVICE).removed_at_s = time.monotonic()
                 self.draining.add(_UNKNOWN_SERVICE)
         self._unsaved_backends = {*self.backends, *self.free}
@@ -224,7 +224,7 @@ class Driver:
     ) -> None:
         await self.routes.set_access_rules(route, backend.name, service)
         if not self.routes.can_serve(service, route.host):  # the requests wait for its successor
-            await self._hold(backend)
+            await self._queue_requests(backend)
             for key, server in backend.servers.items():
                 await self._set_server(backend, key, replace(server, weight=0))
 
@@ -284,19 +284,19 @@ class Driver:
         servers: Mapping[ServerKey, Server],
         service: dispatcher.ServiceEndpoints,
     ) -> None:
-        """Changes a backend in an order in which every request either finds an enabled server or is held."""
+        """Changes a backend in an order in which every request either finds an enabled server or is queued."""
         # Servers are enabled before the route is added, and disabled after it is removed.
         if route is None:
             await self._set_route(backend, None, service)
         await self._set_cookies(backend, route, servers)
         has_servers = any(server.weight for server in servers.values())
         if not has_servers:
-            await self._hold(backend)
+            await self._queue_requests(backend)
         enabled_first = sorted(servers, key=lambda key: not servers[key].weight)
         for key in enabled_first:
             await self._set_server(backend, key, servers[key])
         if has_servers:
-            await self.maps[HOLDING_MAP].set(backend.name, None)
+            await self.maps[QUEUE_MAP].set(backend.name, None)
         await self._set_route(backend, route, service)
         for key in backend.draining:
             await self._set_server(backend, key, Server(backend.servers[key].address, weight=0))
@@ -309,10 +309,10 @@ class Driver:
             await self.maps[STICKY_MAP].set(key, entries.get(key))
         self._sticky_keys[backend.name] = set(entries)
 
-    async def _hold(self, backend: Backend) -> None:
+    async def _queue_requests(self, backend: Backend) -> None:
         """Makes new requests wait. Afterwards, the last server can be disabled."""
         wait = DRAINING if backend.draining else EMPTY
-        await self.maps[HOLDING_MAP].set(backend.name, STOPPED if backend.is_stopped else wait)
+        await self.maps[QUEUE_MAP].set(backend.name, STOPPED if backend.is_stopped else wait)
         if any(server.weight for server in backend.servers.values()):
             await self.api.ask("show fd 0")  # waits for all threads, one of which may just have let a request through
 
@@ -368,8 +368,8 @@ class Driver:
             rows = await self._read_rows(backend.name)
             for key in list(backend.draining):
                 await self._remove_server_if_drained(backend, key, rows[backend.name, key.name])
-            if backend.name in self.maps[HOLDING_MAP].entries:
-                await self._hold(backend)
+            if backend.name in self.maps[QUEUE_MAP].entries:
+                await self._queue_requests(backend)
             if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW][_OPEN_REQUESTS] == "0":
                 self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])
                 del backends[backend.name], self.backends[backend.name]

@@ -19,14 +19,15 @@ ACCESS_RULES_MAP: Final = "guards.map"
 STICKY_MAP: Final = "sticky.map"
 SETTINGS_MAP: Final = "settings.map"
 TRUSTED_MAP: Final = "trusted.map"
-#: The backends without an enabled server, whose requests are held. HAProxy's own count of servers will not do: it
+#: The backends without an enabled server, whose requests are queued. HAProxy's own count of servers will not do: it
 #: changes a moment apart from the balancer, and a request in between gets 503.
-HOLDING_MAP: Final = "holding.map"
-#: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
+#: The file keeps its older name, because the agent also edits the map of a proxy that an earlier version started.
+QUEUE_MAP: Final = "holding.map"
+#: Its values. A replacement may have to wait for a draining task, so requests then wait twice as long.
 #: Those for a stopped service are answered at once.
 EMPTY, DRAINING, STOPPED = "empty", "draining", "stopped"
 #: The files are written in this order, so access rules are saved before the route that names them.
-MAPS: Final = (ACCESS_RULES_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
+MAPS: Final = (ACCESS_RULES_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, QUEUE_MAP)
 
 
 class Map:

@@ -25,11 +25,11 @@ class Sample:
     """A row of ``show stat``."""
 
     route: RouteKey
-    #: None for the route as a whole, which includes redirects, held requests and those that no task answered.
+    #: None for the route as a whole, which includes redirects, queued requests and those that no task answered.
     server: ServerKey | None
     #: How much each counter has grown since the previous sample of this row, also across restarts.
     increase: Mapping[str, int]
-    #: The number of open requests, including held ones and WebSockets.
+    #: The number of open requests, including queued ones and WebSockets.
     in_flight: int
 
 

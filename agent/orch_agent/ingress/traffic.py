@@ -23,7 +23,7 @@ from orch_agent.ingress.reports import FAILED_CALLS, TIME_COUNTERS, Sample
 from orch_agent.ingress.service import Ingress
 from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import RequestsHeld, RouteCounts, TrafficReport
+from orch_proto.dispatcher_pb2 import RequestsQueued, RouteCounts, TrafficReport
 from orch_support.units import MAX_UINT32
 
 _CODES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx", "other")
@@ -69,17 +69,17 @@ class TrafficCounter:
         self._series: dict[tuple[RouteKey, int], _Series] = {}
         self._reported_at_s = time.monotonic()
         self._hangs = HangDetector()
-        self._held: set[str] = set()
-        self._has_held = asyncio.Event()
+        self._queued: set[str] = set()
+        self._has_queued = asyncio.Event()
         ingress.observers.on_final = self._add
-        ingress.observers.on_wake = self._hold
+        ingress.observers.on_wake = self._note_queued
 
-    async def next_held(self) -> RequestsHeld:
-        """Waits until requests are held for services that can be idle."""
-        await self._has_held.wait()
-        self._has_held.clear()
-        held, self._held = self._held, set()
-        return RequestsHeld(service_ids=islice(held, defaults.TRAFFIC_REPORT_ITEMS))
+    async def next_queued(self) -> RequestsQueued:
+        """Waits until requests are queued for services that can be idle."""
+        await self._has_queued.wait()
+        self._has_queued.clear()
+        queued, self._queued = self._queued, set()
+        return RequestsQueued(service_ids=islice(queued, defaults.TRAFFIC_REPORT_ITEMS))
 
     async def report(self) -> TrafficReport | None:
         """Returns what has happened since the last report. None without routes, or while HAProxy does not answer."""
@@ -140,11 +140,11 @@ class TrafficCounter:
             ]
         )
 
-    def _hold(self, service_id: str) -> None:
+    def _note_queued(self, service_id: str) -> None:
         service = self._assigned().services.get(service_id)
         if service is not None and service.idle_after_ms:
-            self._held.add(service_id)
-            self._has_held.set()
+            self._queued.add(service_id)
+            self._has_queued.set()
 
     async def _read(self) -> None:
         started_s = time.monotonic()
@@ -218,7 +218,7 @@ def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterato
     by_code = [*_LABELS, "code"]
     by_revision = [*_LABELS, _REVISION_LABEL]
     requests = CounterMetricFamily("orch_route_requests", "Finished requests by class of status", labels=by_code)
-    in_flight = GaugeMetricFamily("orch_route_requests_in_flight", "Open and held requests", labels=_LABELS)
+    in_flight = GaugeMetricFamily("orch_route_requests_in_flight", "Open and queued requests", labels=_LABELS)
     sent = CounterMetricFamily("orch_route_version_requests", "Requests sent to a revision's tasks", labels=by_revision)
     failed = CounterMetricFamily("orch_route_version_errors", "Requests that those tasks failed", labels=by_revision)
     times = HistogramMetricFamily("orch_route_response_seconds", "Time until a task's response begins", labels=_LABELS)

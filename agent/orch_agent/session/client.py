@@ -302,7 +302,7 @@ class SessionClient:
             if self._leases is not None:
                 group.create_task(self._leases.renew(lambda asked: outgoing.put(dispatcher.AgentMessage(leases=asked))))
             if self._traffic is not None:
-                group.create_task(_send_held(self._traffic, outgoing))
+                group.create_task(_send_queued(self._traffic, outgoing))
             while True:
                 message = await stream.read()
                 if not isinstance(message, dispatcher.ManagerMessage):
@@ -429,9 +429,9 @@ class SessionClient:
         await outgoing.put(message)
 
 
-async def _send_held(traffic: TrafficCounter, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+async def _send_queued(traffic: TrafficCounter, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
     while True:
-        await outgoing.put(dispatcher.AgentMessage(requests_held=await traffic.next_held()))
+        await outgoing.put(dispatcher.AgentMessage(requests_queued=await traffic.next_queued()))
 
 
 async def _refusal_reason(message: dispatcher.AgentMessage) -> str:

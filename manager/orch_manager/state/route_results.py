@@ -27,7 +27,7 @@ class Results:
     #: The highest and the lowest `spec_version` are enough to tell the new revision from the stable one.
     failing_revisions: set[int] = field(default_factory=set)
     #: Whether requests were waiting for a task.
-    is_holding: bool = False
+    has_queued_requests: bool = False
 
     @property
     def errors(self) -> int:
@@ -58,7 +58,7 @@ def _add(total: Results, more: Results) -> None:
     total.errors_by_node.update(more.errors_by_node)
     total.unconnected_by_node.update(more.unconnected_by_node)
     total.errors_by_cause.update(more.errors_by_cause)
-    total.is_holding |= more.is_holding
+    total.has_queued_requests |= more.has_queued_requests
     if revisions := total.failing_revisions | more.failing_revisions:
         total.failing_revisions = {min(revisions), max(revisions)}
 
@@ -86,7 +86,12 @@ class ResultTable:
         with self._lock:
             for (service_id, route), rows in by_route.items():
                 has_trouble = any(each.errors or each.connection_errors or each.unanswered for each in rows)
-                if has_trouble or _is_holding(rows) or service_id in self.watched or service_id in self._by_service:
+                if (
+                    has_trouble
+                    or _has_queued_requests(rows)
+                    or service_id in self.watched
+                    or service_id in self._by_service
+                ):
                     total = self._by_service.setdefault(service_id, {}).setdefault(route, Results())
                     _add(total, _results(node_id, rows, is_truncated=is_truncated))
 
@@ -97,12 +102,12 @@ class ResultTable:
         return taken
 
 
-def _is_holding(rows: Sequence[RouteCounts]) -> bool:
+def _has_queued_requests(rows: Sequence[RouteCounts]) -> bool:
     return all(each.in_flight and not each.spec_version for each in rows)
 
 
 def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -> Results:
-    results = Results(is_holding=_is_holding(rows) and not is_truncated)
+    results = Results(has_queued_requests=_has_queued_requests(rows) and not is_truncated)
     causes = results.errors_by_cause
     of_tasks = [each for each in rows if each.spec_version]
     if is_truncated and not of_tasks:  # only the row of the whole route had room

@@ -73,7 +73,7 @@ ACCESS_RULES_BYTES: Final = _group.add(
     "access rules of a service", MIB, "bytes", "limit", "they are sent together; a password takes 34 for each host"
 )
 BASIC_AUTH_LINE_BYTES: Final = _group.add("a name and its password", 512, "bytes", "limit", "they travel in a header")
-ROUTE_HOLD_MS: Final = _group.add(
+ROUTE_QUEUE_TIMEOUT_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
 PEER_LOST_MS: Final = _group.add(
@@ -175,7 +175,7 @@ TEAM_SERVERS: Final = _group.add(
     "routes times tasks of a team", 2000, "count", "limit", "each is a server in every proxy"
 )
 PROXY_CROWD: Final = _group.add(
-    "connections and requests of one client, or held for one route", 4000, "count", "limit", "on each ingress node"
+    "connections and requests of one client, or queued for one route", 4000, "count", "limit", "on each ingress node"
 )
 PROXY_BACKENDS: Final = _group.add(
     "routes for which the proxy has room at first", 256, "count", "default", "it reloads to double the room"

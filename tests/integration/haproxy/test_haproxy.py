@@ -163,19 +163,19 @@ async def test_nothing_lingers(harness: Harness) -> None:
 
 
 @with_harness()
-async def test_holding(harness: Harness) -> None:
+async def test_queueing(harness: Harness) -> None:
     """Requests wait for a task and ask for it. Redirects do neither."""
     await harness.assign("web", SHOP)
     assert (await harness.ask("http://shop.test/")).status == 308
     assert not harness.woken
-    held = [asyncio.create_task(harness.ask("shop.test/", body=bytes(size))) for size in (0, 5 << 20)]
+    queued = [asyncio.create_task(harness.ask("shop.test/", body=bytes(size))) for size in (0, 5 << 20)]
     await until(lambda: harness.woken)
     await harness.assign("web", SHOP, tasks=["t1"])
-    assert [response.seen["size"] for response in await asyncio.gather(*held)] == [0, 5 << 20]
+    assert [response.seen["size"] for response in await asyncio.gather(*queued)] == [0, 5 << 20]
     assert set(harness.woken) == {"web"}
 
 
-@with_harness(hold_ms=50, backends=2)
+@with_harness(queue_timeout_ms=50, backends=2)
 async def test_counters(harness: Harness) -> None:
     """Every request counts once for its route, also when it got 503, and not for the next route of the backend."""
     await harness.assign("keep", route("keep.test"))
@@ -347,11 +347,11 @@ async def test_floods(harness: Harness) -> None:
     assert (await (await harness.connect("shop.test", address="::1")).ask()).status == 200
     harness.assigned.ingress = dispatcher.AssignedIngress(trusted_proxies=["127.0.0.1/32"])
     await harness.ingress.apply([])
-    held = [asyncio.create_task(harness.ask("idle.test/")) for _ in range(7)]
-    assert (await next(asyncio.as_completed(held))).headers["retry-after"] == "5"
+    queued = [asyncio.create_task(harness.ask("idle.test/")) for _ in range(7)]
+    assert (await next(asyncio.as_completed(queued))).headers["retry-after"] == "5"
     await harness.assign("idle", route("idle.test"), tasks=["idle"])
     harness.release.set()
-    assert Counter(each.status for each in await asyncio.gather(slow, *held)) == {200: 7, 503: 1}
+    assert Counter(each.status for each in await asyncio.gather(slow, *queued)) == {200: 7, 503: 1}
 
 
 def stopping(task_id: str) -> dict[str, Any]:
@@ -379,32 +379,32 @@ async def test_streams_do_not_prolong_a_drain(harness: Harness) -> None:
 
 
 @pytest.mark.long
-@with_harness(hold_ms=2000)
-async def test_holding_outlasts_a_drain(harness: Harness) -> None:
-    """A request that arrives during a drain is still held when one for a service without tasks has got 503."""
+@with_harness(queue_timeout_ms=2000)
+async def test_queueing_outlasts_a_drain(harness: Harness) -> None:
+    """A request that arrives during a drain is still queued when one for a service without tasks has got 503."""
     await harness.assign("web", SHOP, tasks=["old"])
     await harness.assign("none", route("none.test"))
     slow = asyncio.create_task(harness.ask("shop.test/slow"))
     await until(lambda: harness.waiting)
     await harness.assign("web", SHOP, **stopping("old"))
-    held = asyncio.create_task(harness.ask("shop.test/"))
+    queued = asyncio.create_task(harness.ask("shop.test/"))
     await until(lambda: harness.woken)
     assert (await harness.ask("none.test/")).status == 503
     harness.release.set()
     await harness.assign("web", SHOP, tasks=["new"])
-    assert [(await each).seen["task"] for each in (slow, held)] == ["old", "new"]
+    assert [(await each).seen["task"] for each in (slow, queued)] == ["old", "new"]
 
 
-@with_harness(backends=1, hold_ms=5000)
-async def test_reload_while_holding(harness: Harness) -> None:
-    """The old process passes the requests that it holds to the new one, unchanged."""
+@with_harness(backends=1, queue_timeout_ms=5000)
+async def test_reload_while_queueing(harness: Harness) -> None:
+    """The old process passes the requests that it has queued to the new one, unchanged."""
     api = route("shop.test/api", strip_path=True)
     await harness.assign("web", api)
-    held = asyncio.create_task(harness.ask("shop.test/api/api", body=bytes(1 << 20)))
+    queued = asyncio.create_task(harness.ask("shop.test/api/api", body=bytes(1 << 20)))
     await until(lambda: harness.woken)
     await harness.assign("more", route("a.test"), tasks=["more"])
     await harness.assign("web", api, tasks=["new"])
-    seen = (await held).seen
+    seen = (await queued).seen
     assert (seen["target"], seen["size"], seen["headers"]["x-real-ip"]) == ("/api", 1 << 20, "127.0.0.1")
 
 
@@ -428,7 +428,7 @@ async def test_failed_reload(harness: Harness) -> None:
 @pytest.mark.needs("h2load")
 @with_harness()
 async def test_the_only_task_is_replaced_under_load(harness: Harness) -> None:
-    """A request that arrives just as the last task goes, or the first one comes, is held or served."""
+    """A request that arrives just as the last task goes, or the first one comes, is queued or served."""
     await harness.assign("web", SHOP, tasks=["t0"])
     command = ["h2load", "--h1", "-c32", "-D25", f"--connect-to=127.0.0.1:{harness.options.ports[1]}"]
     load = await asyncio.create_subprocess_exec(*command, "https://shop.test/", stdout=asyncio.subprocess.PIPE)

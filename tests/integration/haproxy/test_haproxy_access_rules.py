@@ -163,25 +163,25 @@ async def test_strangers_do_not_count(harness: Harness) -> None:
 
 @pytest.mark.slow
 @with_harness(backends=1)
-async def test_held_requests(harness: Harness) -> None:
+async def test_queued_requests(harness: Harness) -> None:
     """They must pass access rules that came while they waited, and keep their password through a reload."""
 
-    async def hold(*headers: dict[str, str]) -> list[asyncio.Task[Response]]:
-        held = [asyncio.create_task(harness.ask("shop.test/", each)) for each in headers]
-        while sum(sample.in_flight for sample in await harness.ingress.samples()) < len(held):  # noqa: ASYNC110 -- polls
+    async def queue(*headers: dict[str, str]) -> list[asyncio.Task[Response]]:
+        queued = [asyncio.create_task(harness.ask("shop.test/", each)) for each in headers]
+        while sum(sample.in_flight for sample in await harness.ingress.samples()) < len(queued):  # noqa: ASYNC110 -- polls
             await asyncio.sleep(0.01)
-        return held
+        return queued
 
     await harness.assign("web", SHOP)
-    held = await hold({}, ANN)
+    queued = await queue({}, ANN)
     await close_shop(harness, passwords("ann:example"))
-    for response in await asyncio.gather(*held):
+    for response in await asyncio.gather(*queued):
         assert (response.status, response.headers["location"]) == (307, "https://shop.test/")
     await close_shop(harness, passwords("ann:example"), tasks=())
-    held = await hold(ANN)
+    queued = await queue(ANN)
     await harness.assign("more", route("more.test"))
     await close_shop(harness, passwords("ann:example"))
-    assert "authorization" not in (await held[0]).seen["headers"]
+    assert "authorization" not in (await queued[0]).seen["headers"]
 
 
 @pytest.mark.slow
@@ -235,7 +235,7 @@ async def _leave_a_proxy_without_access_rules(harness: Harness) -> None:
     await harness.stop_agent()
     files = harness.haproxy.files
     text = (harness.directory / CONFIG_FILE).read_text().replace("  description ", "  description old")
-    for rules in (access_checks.ROUTE_QUESTION, access_checks.CHECK, access_checks.AFTER_HOLD, access_checks.TO_TASK):
+    for rules in (access_checks.ROUTE_QUESTION, access_checks.CHECK, access_checks.AFTER_QUEUE, access_checks.TO_TASK):
         text = text.replace(rules.replace("\\\n", ""), "")
     files.write(CONFIG_FILE, text)
     files.write(ACCESS_SCRIPT_FILE, "")
@@ -267,7 +267,7 @@ async def test_upgrade(harness: Harness) -> None:
 
 
 @pytest.mark.slow
-@with_harness(hold_ms=100)
+@with_harness(queue_timeout_ms=100)
 async def test_upgrade_whose_reload_fails(harness: Harness) -> None:
     """The old process continues with the open hosts only."""
     await _leave_a_proxy_without_access_rules(harness)

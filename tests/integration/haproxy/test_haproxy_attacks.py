@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 import pytest
 
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
-from orch_agent.ingress.maps import EMPTY, HOLDING_MAP, HOSTS_MAP, MAPS, Map
+from orch_agent.ingress.maps import EMPTY, HOSTS_MAP, MAPS, QUEUE_MAP, Map
 from orch_agent.ingress.route_table import RouteTable
 from orch_proto.dispatcher_pb2 import AssignedAccessRules, AssignedIngress
 from support.agent.access_harness import ANN, close_shop, http2, passwords
@@ -135,17 +135,19 @@ async def test_an_interrupted_first_deploy(harness: Harness) -> None:
     await deploy
 
 
-async def _hold_and_reload(harness: Harness) -> dict[str, str]:
-    """Returns the headers of a request that a reload finds still held, although its task has arrived."""
+async def _queue_and_reload(harness: Harness) -> dict[str, str]:
+    """Returns the headers of a request that a reload finds still queued, although its task has arrived."""
     api = await harness.haproxy.connect()
     assert api is not None
     with closing(api):
         await api.do("prompt")
-        await api.do(f"add map {HOLDING_MAP} b0 {EMPTY}")
-    held = asyncio.create_task(harness.ask("shop.test/", {"X-Forwarded-For": "10.0.0.1", "Forwarded": "for=10.0.0.1"}))
+        await api.do(f"add map {QUEUE_MAP} b0 {EMPTY}")
+    queued = asyncio.create_task(
+        harness.ask("shop.test/", {"X-Forwarded-For": "10.0.0.1", "Forwarded": "for=10.0.0.1"})
+    )
     await until(lambda: harness.woken)
     await harness.assign("more", OPEN, tasks=["more"])
-    return dict((await held).seen["headers"])
+    return dict((await queued).seen["headers"])
 
 
 @with_harness(backends=1)
@@ -153,7 +155,7 @@ async def test_an_unreachable_successor_lets_no_forged_header_through(harness: H
     """HAProxy then tries a task instead."""
     await harness.assign("web", SHOP, tasks=["web"])
     (harness.directory / SUCCESSOR_SOCKET).chmod(0)
-    headers = await _hold_and_reload(harness)
+    headers = await _queue_and_reload(harness)
     assert (headers["x-forwarded-for"], headers.get("forwarded")) == ("127.0.0.1", None)
 
 
@@ -162,4 +164,4 @@ async def test_the_successor_finds_the_client_of_a_trusted_proxy(harness: Harnes
     """It reads the headers that the old process has written."""
     harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
     await close_shop(harness, AssignedAccessRules(allow=["10.0.0.1/32"]))
-    assert (await _hold_and_reload(harness))["x-forwarded-for"] == "10.0.0.1"
+    assert (await _queue_and_reload(harness))["x-forwarded-for"] == "10.0.0.1"

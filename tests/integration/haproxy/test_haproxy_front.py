@@ -183,7 +183,7 @@ async def _busy_program(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 
 
 @pytest.mark.slow
-@with_harness(hold_ms=1)
+@with_harness(queue_timeout_ms=1)
 async def test_hsts_and_the_page_of_a_service_that_is_down(harness: Harness) -> None:
     """Every response over HTTPS has one header. A program's own 503 keeps its body."""
     harness.programs["busy"] = _busy_program
@@ -213,17 +213,17 @@ async def test_hsts_and_the_page_of_a_service_that_is_down(harness: Harness) -> 
 
 
 @pytest.mark.slow
-@with_harness(hold_ms=600_000)
+@with_harness(queue_timeout_ms=600_000)
 async def test_a_stopped_service_answers_at_once(harness: Harness) -> None:
-    """That includes held requests, but not those that access rules deny. After a start, requests wait again."""
+    """That includes queued requests, but not those that access rules deny. After a start, requests wait again."""
     routes = (SHOP, route("shut.test"))
     await harness.assign("web", *routes)
-    held = asyncio.create_task(harness.ask("shop.test/"))
+    queued = asyncio.create_task(harness.ask("shop.test/"))
     await until(lambda: harness.woken)
     await harness.assign(
         "web", *routes, is_stopped=True, protected_hosts={"shut.test": AssignedAccessRules(allow=["::1"])}
     )
-    first = await held
+    first = await queued
     await harness.restart_agent()
     harness.woken.clear()
     for response in (first, await harness.ask("shop.test/")):
@@ -232,7 +232,7 @@ async def test_a_stopped_service_answers_at_once(harness: Harness) -> None:
     assert (await harness.ask("shut.test/")).status == 403
     assert sum(each.increase.get("hrsp_5xx", 0) for each in await harness.ingress.samples()) >= 1
     await harness.assign("web", *routes)
-    held = asyncio.create_task(harness.ask("shop.test/"))
+    queued = asyncio.create_task(harness.ask("shop.test/"))
     await until(lambda: harness.woken)
     await harness.assign("web", *routes, tasks=["web"])
-    assert (await held).status == 200
+    assert (await queued).status == 200

@@ -156,18 +156,18 @@ async def test_a_refused_call_goes_to_another_task(harness: Harness) -> None:
 
 @pytest.mark.slow
 @with_harness(backends=1)
-async def test_held_calls_survive_a_reload(harness: Harness) -> None:
+async def test_queued_calls_survive_a_reload(harness: Harness) -> None:
     """They wake the service, and the old process passes them on with their trailers."""
     async with connected(harness) as channel:
         await harness.assign("web", H2C)
-        held, stream = call(channel), channel.stream_stream("/test/Echo")()
+        queued, stream = call(channel), channel.stream_stream("/test/Echo")()
         await stream.write(b"!")
         while sum(each.in_flight for each in await harness.ingress.samples()) < 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await until(lambda: "web" in harness.woken)
         await harness.assign("more", route("a.test"), tasks=["more"])
         await harness.assign("web", H2C, tasks=["b"])
-        assert await held == await stream.read() == await exchange(stream) == b"b!"
+        assert await queued == await stream.read() == await exchange(stream) == b"b!"
         assert await call(channel) == b"b!"
         await harness.assign("more", *(route(f"{name}.test") for name in "abcde"), tasks=["more"])
         assert await exchange(stream) == b"b!"

@@ -119,7 +119,7 @@ async def test_large_messages(harness: Harness) -> None:
 
 @pytest.mark.guarantee("access rules fail closed")
 @pytest.mark.slow
-@with_harness(hold_ms=100)
+@with_harness(queue_timeout_ms=100)
 async def test_failures_deny(harness: Harness) -> None:
     """A service that fails, hangs, has no task, is gone or has another owner admits nobody. None is asked twice."""
     login = await _start(harness)

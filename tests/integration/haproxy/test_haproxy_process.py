@@ -163,17 +163,17 @@ async def test_port_in_use(harness: Harness) -> None:
 
 
 @pytest.mark.long
-@with_harness(backends=3, hold_ms=3000)
+@with_harness(backends=3, queue_timeout_ms=3000)
 async def test_backends_are_not_reused_early(harness: Harness) -> None:
     """A request for a removed route never reaches the next route's task, even if the agent restarts."""
     await harness.assign("keep", route("keep.test"))
     await harness.assign("web", SHOP)
-    held = asyncio.create_task(harness.ask("shop.test/"))
+    queued = asyncio.create_task(harness.ask("shop.test/"))
     await until(lambda: harness.woken)
     await harness.assign("web")
     await harness.restart_agent()
     await harness.assign("next", route("next.test"), tasks=["next"])
-    assert (await held).status == 503
+    assert (await queued).status == 503
 
 
 @with_harness()
@@ -254,7 +254,7 @@ async def test_upgrade_of_the_configuration(harness: Harness) -> None:
     await harness.assign("web", SHOP, tasks=["web"])
     workers, client = [await harness.worker()], await harness.connect("shop.test")
     await client.ask()
-    harness.options = replace(harness.options, hold_ms=1)
+    harness.options = replace(harness.options, queue_timeout_ms=1)
     for _ in range(2):
         await harness.restart_agent()
         workers.append(await harness.worker())

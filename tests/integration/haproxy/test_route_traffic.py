@@ -173,13 +173,13 @@ async def test_a_visitor_who_breaks_off_causes_no_errors(harness: Harness) -> No
 
 
 @with_harness()
-async def test_held_requests_and_websockets_are_reported(harness: Harness) -> None:
-    """A held request asks for its service at once. Both are in every report until they end."""
+async def test_queued_requests_and_websockets_are_reported(harness: Harness) -> None:
+    """A queued request asks for its service at once. Both are in every report until they end."""
     traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
     await harness.assign("web", SHOP, idle_after_ms=1000)
     connection = await harness.connect("shop.test")
     upgrade = asyncio.create_task(connection.ask("/", UPGRADE))
-    assert (await traffic.next_held()).service_ids == ["web"]
+    assert (await traffic.next_queued()).service_ids == ["web"]
     assert await reported(traffic) == {(0, 0, 0, 1)}
     await harness.assign("web", SHOP, tasks=["t1"], idle_after_ms=1000)
     assert (await upgrade).status == 101
@@ -261,7 +261,7 @@ async def test_the_access_log(harness: Harness) -> None:
 
 @pytest.mark.long
 @with_harness()
-async def test_held_requests_do_not_overrun_a_small_listen_queue(harness: Harness) -> None:
+async def test_queued_requests_do_not_overrun_a_small_listen_queue(harness: Harness) -> None:
     """Python's and BusyBox's HTTP servers queue fewer than ten connections."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -271,14 +271,14 @@ async def test_held_requests_do_not_overrun_a_small_listen_queue(harness: Harnes
 
     traffic = TrafficCounter(harness.ingress, lambda: harness.assigned)
     await harness.assign("web", SHOP)
-    held = [asyncio.create_task(harness.ask("shop.test/")) for _ in range(200)]
+    queued = [asyncio.create_task(harness.ask("shop.test/")) for _ in range(200)]
     while await reported(traffic) != {(0, 0, 0, 200)}:  # noqa: ASYNC110 -- the harness has a deadline
         await asyncio.sleep(0.05)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         harness._servers["t1"] = cast("asyncio.Server", SimpleNamespace(sockets=[server.socket], close=lambda: None))
         await harness.assign("web", SHOP, tasks=["t1"])
-        statuses = Counter(response.status for response in await asyncio.gather(*held))
+        statuses = Counter(response.status for response in await asyncio.gather(*queued))
         server.shutdown()
     assert statuses == {204: 200}
 

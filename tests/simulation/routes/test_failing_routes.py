@@ -150,7 +150,7 @@ def test_a_route_failure_ends_with_what_has_failed(repair: str) -> None:
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_requests_that_reach_no_task(*, is_stopped: bool) -> None:
-    """The time for which they are held counts. Without requests, a service may have no tasks."""
+    """The time for which they are queued counts. Without requests, a service may have no tasks."""
 
     async def scenario(cluster: Routed) -> None:
         stacks = client(cluster).stacks

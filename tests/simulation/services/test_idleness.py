@@ -44,7 +44,7 @@ def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:
             assert (cluster.web.spec.mode.replicated.replicas, cluster.store.all(Task)) == (3, [])
             assert listed(cluster) == ("0/0 (idle)", 0)
             assert service_status_document(cluster.web, TaskCounts())["DesiredTasks"] == 0
-            cluster.hold()
+            cluster.queue_request()
             await asyncio.sleep(0.1)
             assert [bool(task.node_id) for task in cluster.store.all(Task)] == [True] * 3
             await cluster.converge(within_s=1)
@@ -68,7 +68,7 @@ def test_what_keeps_a_service_awake(reason: str) -> None:
         elif reason in ("slow start", "crash loop"):
             await cluster.fall_asleep()
             cluster.behaviour.step_s, cluster.behaviour.fail_starting = (30, 0) if reason == "slow start" else (0.05, 1)
-            cluster.hold()
+            cluster.queue_request()
             await asyncio.sleep(1)
         elif reason == "update":
             await cluster.apply(sleepy(V2 + "update {delay_ms: 25000}"))
@@ -93,7 +93,7 @@ def test_a_new_leader_waits_for_a_whole_period_and_can_wake() -> None:
             if is_idle:
                 await asyncio.sleep(5)
                 assert cluster.is_idle
-                cluster.hold()
+                cluster.queue_request()
                 await cluster.converge(within_s=1)
             await cluster.stay_awake(IDLE_S - 2)
             await cluster.fall_asleep()
@@ -123,7 +123,7 @@ def test_a_request_that_races_with_the_write_wakes_the_service() -> None:
 
         async def racing(*arguments: object, **options: object) -> object:
             if not raced:
-                cluster.hold()
+                cluster.queue_request()
                 raced.append(True)
             return await propose(*arguments, **options)  # type: ignore[arg-type]  # passed on unchanged
 
@@ -194,7 +194,7 @@ def test_no_request_wakes_a_service_that_was_scaled_to_zero() -> None:
     async def scenario(cluster: Routed) -> None:
         await cluster.fall_asleep()
         await cluster.scale("shop_web", 0)
-        cluster.hold()
+        cluster.queue_request()
         await cluster.stay_awake()
         assert listed(cluster) == ("0/0", 0)
 
@@ -214,7 +214,7 @@ def test_only_ingress_nodes_count() -> None:
         del cluster.counts["node2"]
         cluster.count("node1", requests=5)
         await cluster.fall_asleep()
-        cluster.hold("node1")
+        cluster.queue_request("node1")
         await asyncio.sleep(1)
         assert cluster.is_idle
         assert (await cluster.traffic())[0].total.requests == 0

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from support.cluster.playground_driver import wait_for
 
-#: Longer than the proxy holds a request.
+#: Longer than the proxy queues a request.
 TIMEOUT_S = 60.0
 
 

@@ -41,7 +41,7 @@ class Routed(Cluster):
     def count(self, node_id: str = "node1", **figures: int) -> None:
         self.counts[node_id].append(RouteCounts(service_id=self.web.id, host=HOST, **figures))
 
-    def hold(self, node_id: str = "node1") -> None:
+    def queue_request(self, node_id: str = "node1") -> None:
         self.manager.registry.traffic.record_requests(node_id, [self.web.id])
 
     async def report(self) -> None:

@@ -149,9 +149,9 @@ class Incident:
 
 
 def is_bad(results: Results, *, is_raised: bool = False) -> bool:
-    """Returns whether too many requests fail. Held ones fail only after a long wait, so they start the clock too."""
+    """Returns whether too many requests fail. Queued ones fail only after a long wait, so they start the clock too."""
     limit = defaults.ROUTE_FAILING_PERCENT / 2 if is_raised else defaults.ROUTE_FAILING_PERCENT
-    return results.error_percent >= limit or (results.is_holding and not results.successes)
+    return results.error_percent >= limit or (results.has_queued_requests and not results.successes)
 
 
 def _main_cause(results: Results) -> FailingRoute.Cause.ValueType:

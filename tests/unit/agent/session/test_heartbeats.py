@@ -126,7 +126,7 @@ class CountingLeader(DispatcherServicer):
 def test_late_counts_of_requests_do_not_wait_for_the_next_period(tmp_path: Path) -> None:
     """The leader takes a report to cover the time until it arrives, and might scale a busy service to zero."""
     leader = CountingLeader()
-    asyncio.run(run_until_heard(tmp_path, leader, Mock(report=leader.report, next_held=asyncio.Event().wait)))
+    asyncio.run(run_until_heard(tmp_path, leader, Mock(report=leader.report, next_queued=asyncio.Event().wait)))
 
 
 class DeposedLeader(DispatcherServicer):
