@@ -270,7 +270,7 @@ class Coordinator:
                 self._confirm_leadership(writer),
                 self._save_snapshots(writer),
                 self._wait_for_lease_end(),
-                self._hand_over_when_isolated(leader),
+                self._transfer_leadership_when_isolated(leader),
             )
         except ExternalDatastoreError as error:
             reason = error.reason
@@ -307,7 +307,7 @@ class Coordinator:
                         await self._applied.wait()
                 self._release_readers(readers)
 
-    async def _hand_over_when_isolated(self, leader: Leader) -> None:
+    async def _transfer_leadership_when_isolated(self, leader: Leader) -> None:
         def followers() -> list[Member]:
             alive = self.view.alive if self.view is not None else {}
             other_ids = alive.keys() - {leader.raft_id}

@@ -46,7 +46,7 @@ from orch_support import loggers
 
 _log = loggers.get("raft")
 #: How long a stopping leader waits for a leadership transfer.
-_HANDOVER_TIMEOUT_S = 1.0
+_STOP_TRANSFER_TIMEOUT_S = 1.0
 _READ_TIMEOUT_S = 10.0
 
 
@@ -128,7 +128,7 @@ class EmbeddedDatastore:
         if self._stopping:
             await self._stopped.wait()
             return
-        await self._hand_over()
+        await self._transfer_leadership_before_stop()
         self._stopping = True
         if self._loop is not None:
             await self._loop.finish(DatastoreStopped("the datastore was stopped"))
@@ -324,16 +324,16 @@ class EmbeddedDatastore:
             on_failure=self._record_failure,
         )
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership_before_stop(self) -> None:
         loop = self._loop
         if loop is None or self._failure is not None:
             return
         if not loop.is_leader or len(loop.membership.voters) < 2:
             return
         try:
-            await self.transfer_leadership(loop.best_successor(), timeout_s=_HANDOVER_TIMEOUT_S)
+            await self.transfer_leadership(loop.best_successor(), timeout_s=_STOP_TRANSFER_TIMEOUT_S)
         except (MembershipError, ProposalError) as error:
-            _log.warning("raft.handover_failed", error=error)
+            _log.warning("raft.leadership_transfer_failed", error=error)
 
     async def _release(self) -> None:
         """Closes the transport and the state directory, and stops the worker threads."""

@@ -526,10 +526,10 @@ class RaftLoop:
         # Do not make up for missed ticks, or a local stall would make healthy peers look unreachable.
         self._ticks_due = 1
         self._proposals.expire(now_s)
-        if self._watchdog.should_hand_over(now_s) and self._roles.is_leader:
+        if self._watchdog.should_transfer_leadership(now_s) and self._roles.is_leader:
             successor = self._watchdog.choose_successor(self._successors(), now_s)
             if successor:
-                _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
+                _log.error("raft.leadership_transfer_started", reason="the event loop stalls repeatedly")
                 self._core.transfer(successor)
         self._wake()
 

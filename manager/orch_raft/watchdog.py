@@ -19,8 +19,8 @@ class Load(IntEnum):
 
     NORMAL = 0
     STALLING = 1
-    #: It has recently handed over. If its successor stalls too, the cause moves with the leadership.
-    HANDED_OVER = 2
+    #: It has recently transferred its leadership. If its successor stalls too, the cause moves with the leadership.
+    TRANSFERRED = 2
 
 
 class LoopWatchdog:
@@ -35,7 +35,7 @@ class LoopWatchdog:
         self._last_s = self._last_cpu_s = 0.0
         #: The stalls in which the host held this process back.
         self._stalls: deque[float] = deque(maxlen=_STALLS)
-        self._stalled_s = self._handed_over_s = -math.inf
+        self._stalled_s = self._transferred_s = -math.inf
         #: What each follower has last reported, by Raft ID.
         self.loads: dict[int, int] = {}
 
@@ -58,20 +58,20 @@ class LoopWatchdog:
 
     def load(self, now_s: float) -> Load:
         """Returns what to tell the leader."""
-        if now_s - self._handed_over_s < _PAUSE_S:
-            return Load.HANDED_OVER
+        if now_s - self._transferred_s < _PAUSE_S:
+            return Load.TRANSFERRED
         return Load.STALLING if now_s - self._stalled_s < _WINDOW_S else Load.NORMAL
 
-    def should_hand_over(self, now_s: float) -> bool:
-        """Returns whether this member has stalled often, and has not just handed over."""
+    def should_transfer_leadership(self, now_s: float) -> bool:
+        """Returns whether this member has stalled often, and has not just transferred its leadership."""
         often = len(self._stalls) == _STALLS and now_s - self._stalls[0] < _WINDOW_S
-        return often and self.load(now_s) is not Load.HANDED_OVER
+        return often and self.load(now_s) is not Load.TRANSFERRED
 
     def choose_successor(self, candidates: Sequence[int], now_s: float) -> int | None:
         """Returns the first candidate that would do better, if any, and records the transfer."""
-        if any(self.loads.get(candidate) == Load.HANDED_OVER for candidate in candidates):
+        if any(self.loads.get(candidate) == Load.TRANSFERRED for candidate in candidates):
             return None
         successor = next((candidate for candidate in candidates if self.loads.get(candidate) == Load.NORMAL), None)
         if successor is not None:
-            self._handed_over_s = now_s
+            self._transferred_s = now_s
         return successor

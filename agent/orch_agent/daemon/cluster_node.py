@@ -202,7 +202,7 @@ class ClusterNode:
         await self._channels.close()
 
     async def shut_down(self) -> None:
-        """Prepares for a host shutdown: stops all tasks and then the manager, which hands over leadership."""
+        """Prepares for a host shutdown: stops all tasks and then the manager, which transfers its leadership."""
         await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_SHUTDOWN)
         await self.stop()
 

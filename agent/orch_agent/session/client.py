@@ -198,7 +198,7 @@ class SessionClient:
             if is_redirect and redirected < MAX_REDIRECTS:
                 redirected += 1
                 self._managers.set_leader(leader)
-                await self._back_off(turn_s)  # A leader that hands over redirects all its nodes at once.
+                await self._back_off(turn_s)  # A leadership transfer redirects all nodes at once.
                 continue
             redirected = 0
             self._managers.mark_failed(address)

@@ -125,7 +125,8 @@ class Leases:
     def _has_lasting_quorum(self) -> bool:
         """Returns whether the managers whose daemons are attached, and are not exiting, make a quorum.
 
-        A leader whose daemon exits lifts the fences and hands over, a moment before the quorum goes with it.
+        A leader whose daemon exits lifts the fences and transfers its leadership, a moment before the quorum goes with
+        it.
         """
         own_id = self._store.datastore.status().member_id
         voters = self._voters()

@@ -19,6 +19,6 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     if request.param == "etcd":
         return EtcdCluster(tmp_path, request.getfixturevalue("etcd"))
     request.getfixturevalue("steady_leader")
-    # The last member to stop has nobody to hand over to.
-    monkeypatch.setattr(driver, "_HANDOVER_TIMEOUT_S", 0)
+    # The last member to stop has nobody to transfer the leadership to.
+    monkeypatch.setattr(driver, "_STOP_TRANSFER_TIMEOUT_S", 0)
     return RaftCluster(tmp_path)

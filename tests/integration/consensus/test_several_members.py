@@ -159,7 +159,7 @@ async def test_stopping_leader_transfers_leadership(cluster: Cluster, monkeypatc
     """A leader that stops gracefully is replaced although no timeout expires."""
     leader = await cluster.grow(3)
     with monkeypatch.context() as patch:
-        patch.setattr(driver, "_HANDOVER_TIMEOUT_S", TIMEOUT_S)
+        patch.setattr(driver, "_STOP_TRANSFER_TIMEOUT_S", TIMEOUT_S)
         await leader.stop()
     await propose(await cluster.leader(), b"next")
 

@@ -24,7 +24,7 @@ def black_hole() -> Iterator[str]:
 
 
 @running
-async def test_only_a_leader_that_is_cut_off_from_the_majority_hands_over(
+async def test_only_a_leader_that_is_cut_off_from_the_majority_transfers_its_leadership(
     cluster: EtcdCluster, black_hole: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One silent follower changes nothing, and neither does one that refuses connections. Two silent ones do."""

@@ -212,7 +212,10 @@ async def test_a_pause_outlasts_the_quorum_and_ends_with_its_leader(harness: Lea
 
 @simulated
 async def test_the_successor_of_an_exiting_leader_does_not_bring_the_fences_back(harness: LeaseHarness) -> None:
-    """One manager is down, and the leader's daemon is stopped. It hands over just before the quorum goes with it."""
+    """One manager is down, and the leader's daemon is stopped.
+
+    It transfers the leadership just before the quorum goes with it.
+    """
     async with harness.leases.paused("cannot stop"):
         status = harness.datastore.status
         others = (Member(98, STANDBY, ""), Member(99, "node2", ""))

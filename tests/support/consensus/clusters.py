@@ -176,7 +176,7 @@ class DatastoreCluster(ABC, Generic[E]):
         return first
 
     async def stop(self) -> None:
-        """Stops all datastores, the leader last, so that it does not hand over."""
+        """Stops all datastores, the leader last, so that it does not transfer its leadership."""
         self.heal()
         while self._created:
             self._created.sort(key=lambda datastore: datastore.status().role is Role.LEADER)

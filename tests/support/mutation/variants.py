@@ -259,7 +259,7 @@ EXTRA_BUGS = (
         (_LOG, "if index > self.persisted and self.matches(index, term):", "if index > self.persisted:"),
     ),
     _variant(
-        "hands over before the target has the log",
+        "transfers the leadership before the target has the log",
         (
             "orch_raft/core/transfer.py",
             "if target is not None and target.match == state.log.last_index:",

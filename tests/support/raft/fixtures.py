@@ -7,5 +7,8 @@ from orch_raft.watchdog import LoopWatchdog
 
 @pytest.fixture
 def steady_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keeps a leader from handing over because the machine is busy. Ticks are counted, so stalls cause no election."""
-    monkeypatch.setattr(LoopWatchdog, "should_hand_over", lambda *_: False)
+    """Keeps a leader from a leadership transfer because the machine is busy.
+
+    Ticks are counted, so stalls cause no election.
+    """
+    monkeypatch.setattr(LoopWatchdog, "should_transfer_leadership", lambda *_: False)

@@ -58,7 +58,7 @@ class TlsMember:
         await self._server.stop(None)
 
     async def exit(self) -> None:
-        """Stops as a killed process does, without handing over the leadership."""
+        """Stops as a killed process does, without transferring the leadership."""
         await self.transport.close()
         await self._server.stop(None)
         self.datastore._loop.halt()

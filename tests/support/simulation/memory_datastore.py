@@ -123,4 +123,6 @@ class MemoryDatastore:
     async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
         """Always fails, because the datastore has a single member."""
         del timeout_s
-        raise MembershipError(f"cannot hand over to {to_raft_id:x}: this datastore serves a single manager")
+        raise MembershipError(
+            f"cannot transfer the leadership to {to_raft_id:x}: this datastore serves a single manager"
+        )

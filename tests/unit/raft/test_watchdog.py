@@ -30,11 +30,11 @@ class Clock:
             self.tick()
 
     @property
-    def hands_over(self) -> bool:
+    def transfers_leadership(self) -> bool:
         return self.successor(2, 3) is not None
 
     def successor(self, *candidates: int) -> int | None:
-        is_due = self.watchdog.should_hand_over(self.now_s)
+        is_due = self.watchdog.should_transfer_leadership(self.now_s)
         return self.watchdog.choose_successor(candidates, self.now_s) if is_due else None
 
     def stall_often(self, *, is_busy: bool = False) -> None:
@@ -55,16 +55,16 @@ def test_three_stalls_trigger_transfer() -> None:
     clock = Clock()
     for _ in range(2):
         clock.tick(_STALL_S * 2)
-        assert not clock.hands_over
+        assert not clock.transfers_leadership
     clock.tick(_STALL_S * 2)
-    assert clock.hands_over
+    assert clock.transfers_leadership
     for _ in range(3):
         clock.tick(_STALL_S * 2)
-        assert not clock.hands_over, "the last transfer was too recent"
+        assert not clock.transfers_leadership, "the last transfer was too recent"
     clock.wait(601)
     for _ in range(3):
         clock.tick(_STALL_S * 2)
-    assert clock.hands_over
+    assert clock.transfers_leadership
 
 
 def test_the_successor_is_a_manager_that_does_not_stall() -> None:
@@ -83,9 +83,9 @@ def test_load_that_follows_the_leadership_does_not_pass_it_round() -> None:
     """The leader's own work starts no transfer. Any other cause that the successor inherits starts only one."""
     first, second = Clock(), Clock()
     first.stall_often(is_busy=True)
-    assert not first.hands_over
+    assert not first.transfers_leadership
     first.stall_often()
-    assert first.hands_over
+    assert first.transfers_leadership
     first.wait(120)
     second.watchdog.loads[1] = first.watchdog.load(first.now_s)
     second.stall_often()
@@ -97,5 +97,5 @@ def test_rare_stalls_are_ignored() -> None:
     clock = Clock()
     for _ in range(6):
         clock.tick(_STALL_S * 2)
-        assert not clock.hands_over
+        assert not clock.transfers_leadership
         clock.wait(31)

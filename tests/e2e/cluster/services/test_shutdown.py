@@ -121,7 +121,7 @@ def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> 
 
 
 @pytest.mark.timeout(300)
-def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp_path: Path) -> None:
+def test_a_leader_transfers_its_leadership_when_it_shuts_down(healthy_cluster: Playground, tmp_path: Path) -> None:
     """The next leader knows at once that the node is down. A program that ignores its stop signal is killed."""
     healthy_cluster.deploy("halt", SLEEPERS % tmp_path)
     leader = healthy_cluster.leader()
