@@ -87,7 +87,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rebalance": Subcommand(
                 "rebalance:REBALANCE", "Spread replicas evenly over the nodes", shortcuts=("rebalance",)
             ),
-            "rollback": Subcommand("service:ROLLBACK", "Return services to the last revision that ran"),
+            "rollback": Subcommand("service:ROLLBACK", "Return services to the last successful revision"),
             "restart": Subcommand("service:RESTART", "Replace all tasks in a rolling update"),
             "rm": Subcommand("service:RM", "Remove services", aliases=("remove",)),
         },

@@ -34,11 +34,11 @@ class Deployment:
     warnings: tuple[str, ...] = ()
     #: The privileges beyond the default policy that its services have because an administrator deployed them.
     grants: Sequence[Grant] = ()
-    #: The last release that ran before this one, which `Stacks.rollback` returns to. 0 if there is none.
-    last_good_release: int = 0
+    #: The last successful release before this one, which `Stacks.rollback` returns to. 0 if there is none.
+    last_successful_release: int = 0
     #: For a rollback, the release that it has restored.
     restored_release: int = 0
-    #: Whether the leader returns to `last_good_release` if this release fails.
+    #: Whether the leader returns to `last_successful_release` if this release fails.
     is_atomic: bool = False
 
 
@@ -95,7 +95,9 @@ def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: i
         changes=response.changes,
         warnings=tuple(response.warnings),
         grants=response.grants,
-        last_good_release=response.last_good_release if response.last_good_release != response.release else 0,
+        last_successful_release=response.last_successful_release
+        if response.last_successful_release != response.release
+        else 0,
         restored_release=response.restored_release,
     )
 
@@ -126,7 +128,7 @@ def latest_deployment(stack: Stack) -> Deployment:
         release.number,
         services,
         release.deployed_at_unix_ms,
-        last_good_release=release.atomic.fallback_release,
+        last_successful_release=release.atomic.fallback_release,
         restored_release=release.restored_release,
         is_atomic=release.HasField("atomic") and release.phase != ROLLOUT_PHASE_SUCCEEDED,
     )

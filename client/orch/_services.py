@@ -196,16 +196,16 @@ class Services(Objects[Service]):
         run_jobs: bool = False,
         registry_auth: bool | RegistryLogin = False,
     ) -> WriteResult[Service]:
-        """Returns a service to the last spec that ran before this one. Wait for it with ``rolling_back=True``.
+        """Returns a service to the last successful revision before this one. Wait for it with ``rolling_back=True``.
 
         Args:
             service: a name or ID, or a service that must not have changed since it was read.
-            force: also revert a rollback, if the abandoned spec had run.
+            force: also revert a rollback, if the abandoned revision had succeeded.
             run_jobs: run a restored job or one-shot task again. Otherwise, it counts as completed.
             registry_auth: as in `create`.
 
         Raises:
-            FailedPrecondition: no previous spec ran, or the service has been rolled back already.
+            FailedPrecondition: no previous revision succeeded, or the service has been rolled back already.
             OutOfDate: the service has changed since it was read.
         """
         stored = await self.get(service) if isinstance(service, str) else service

@@ -128,7 +128,7 @@ class Stacks(Objects[Stack]):
                 administrator's deploy grants them.
             if_release: raise `OutOfDate` unless the stack is at this release. With 0, it must not exist.
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
-                leader returns to the last release that ran. No client has to wait for that.
+                leader returns to the last successful release. No client has to wait for that.
 
         Raises:
             StackFileError: the file is not valid.
@@ -155,7 +155,7 @@ class Stacks(Objects[Stack]):
         with locating_refusals(loaded):
             response = await apply_confirmed(self._connection, request, deadline_s, confirm)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
-        has_fallback = deployment.last_good_release not in (0, deployment.release)
+        has_fallback = deployment.last_successful_release not in (0, deployment.release)
         return replace(deployment, is_atomic=bool(request.atomic_timeout_ms) and has_fallback)
 
     async def rollback(
@@ -176,8 +176,8 @@ class Stacks(Objects[Stack]):
 
         Args:
             stack: a name, or a deploy to undo. That fails if the stack has been deployed again since.
-            to: a release from `history`. By default, the last one that ran before the current one.
-            force: also restore a release that never ran.
+            to: a release from `history`. By default, the last successful one before the current one.
+            force: also restore an unsuccessful release.
             keep_secrets: keep the present secrets. Otherwise, a warning names each whose older content returns.
             run_jobs: run its jobs and one-shot tasks again. Otherwise, they count as completed.
             if_release: the release that the stack must be at.
@@ -198,7 +198,7 @@ class Stacks(Objects[Stack]):
         )
         if isinstance(stack, Deployment):
             request.if_release = stack.release
-            request.rollback.to_release = to or stack.last_good_release
+            request.rollback.to_release = to or stack.last_successful_release
         # A service that a deploy has just pruned keeps its name and ports until its tasks have stopped.
         with suppress(NotFound, Unavailable):  # applying reports these
             specs = [spec for release in await self.history(name) for spec in release.spec.services]
@@ -343,7 +343,7 @@ class Stacks(Objects[Stack]):
                 return None
             await asyncio.sleep(POLL_S)
             stack = await self.get(deployment.id)
-        if stack.current.restored_release != deployment.last_good_release:
+        if stack.current.restored_release != deployment.last_successful_release:
             return None
         changes = await self._rollback_changes(deployment, stack)
         warnings = tuple(atomic_of(stack, deployment.release).warnings)

@@ -264,9 +264,9 @@ class StackRollback(_message.Message):
     KEEP_SECRETS_FIELD_NUMBER: _builtins.int
     RUN_JOBS_FIELD_NUMBER: _builtins.int
     to_release: _builtins.int
-    """0 stands for the last release that ran before the current one."""
+    """0 stands for the last successful release before the current one."""
     force: _builtins.bool
-    """Also restore a release that never ran."""
+    """Also restore an unsuccessful release."""
     keep_secrets: _builtins.bool
     """Keep the present content of the secrets."""
     run_jobs: _builtins.bool
@@ -555,13 +555,13 @@ class ApplyStackResponse(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
-    LAST_GOOD_RELEASE_FIELD_NUMBER: _builtins.int
+    LAST_SUCCESSFUL_RELEASE_FIELD_NUMBER: _builtins.int
     RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     stack_id: _builtins.str
     release: _builtins.int
-    last_good_release: _builtins.int
-    """The last release that ran before this request, or 0 if none did."""
+    last_successful_release: _builtins.int
+    """The last successful release before this request, or 0 if there is none."""
     restored_release: _builtins.int
     """Rollbacks only: the release that was restored."""
     @_builtins.property
@@ -577,13 +577,13 @@ class ApplyStackResponse(_message.Message):
         release: _builtins.int = ...,
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
-        last_good_release: _builtins.int = ...,
+        last_successful_release: _builtins.int = ...,
         restored_release: _builtins.int = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "last_good_release", b"last_good_release", "release", b"release", "restored_release", b"restored_release", "stack_id", b"stack_id", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "last_successful_release", b"last_successful_release", "release", b"release", "restored_release", b"restored_release", "stack_id", b"stack_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

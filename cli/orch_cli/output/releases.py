@@ -71,5 +71,5 @@ def mixed_stack_lines(deployment: orch.Deployment, revisions: Mapping[str, orch.
 
 def rollback_advice(deployment: orch.Deployment) -> str:
     """Returns the command that undoes a deploy."""
-    number = deployment.last_good_release
+    number = deployment.last_successful_release
     return f"To return the whole stack to release {number}: orch stack rollback {deployment.name} --to {number}"

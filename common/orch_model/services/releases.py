@@ -1,4 +1,4 @@
-"""Which revisions of a service and which releases of a stack have run, and can therefore be returned to."""
+"""Which revisions of a service and which releases of a stack are successful, and can therefore be returned to."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ RECORD_FIELDS: Final = (
     "certificates",
     "failing_routes",
 )
-_RAN: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
+_SUCCESSFUL: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
 
 
 def effective_config(service: Service) -> UpdateConfig:
@@ -71,7 +71,7 @@ def compared_revisions(service: Service) -> tuple[int, int]:
 
 
 def has_new_revision(service: Service) -> bool:
-    """Returns whether an unfinished update tries a new revision in place of one that has run."""
+    """Returns whether an unfinished update tries a new revision in place of a successful one."""
     is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
     return is_updating and has_fallback(service) and not service.pending_delete
 
@@ -114,9 +114,9 @@ def is_in_release(service: Service) -> bool:
     return not (is_leaving(service) or is_standalone(service))
 
 
-def release_has_run(release: StackRelease) -> bool:
+def is_successful(release: StackRelease) -> bool:
     """Returns whether a release of a stack has services, and all of them have worked."""
-    return release.phase in _RAN and bool(release.spec.services)
+    return release.phase in _SUCCESSFUL and bool(release.spec.services)
 
 
 def is_rollback(release: StackRelease) -> bool:
@@ -138,5 +138,5 @@ def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[S
     for stack in stacks:
         if stack.pending_delete:
             continue
-        for release in filter(release_has_run, (stack.current, *stack.history)):
+        for release in filter(is_successful, (stack.current, *stack.history)):
             yield from release.spec.services

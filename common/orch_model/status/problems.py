@@ -10,7 +10,7 @@ from typing import Final, get_args
 from orch_model.compatibility import stopped_managers
 from orch_model.nodes import node_problems
 from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
-from orch_model.services.releases import is_paused_by_failure, is_rollback, release_has_run
+from orch_model.services.releases import is_paused_by_failure, is_rollback, is_successful
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
@@ -277,7 +277,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
             continue
         name = stack.annotations.name
         release = stack.current
-        if release.atomic.refusal and not release_has_run(release):
+        if release.atomic.refusal and not is_successful(release):
             yield ClusterProblem(
                 f"stack/{name}/deploy",
                 _WARNING,
@@ -299,7 +299,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
         if is_rollback(release):  # undoing a rollback would bring back what the user has just given up
             continue
         cause = causes.get(name)
-        earlier = next(filter(release_has_run, stack.history), None)
+        earlier = next(filter(is_successful, stack.history), None)
         if cause and earlier:
             yield ClusterProblem(
                 f"stack/{name}/deploy",

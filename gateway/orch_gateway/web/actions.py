@@ -18,7 +18,7 @@ from orch_gateway.web.proposals import Proposal, Target, flags
 from orch_gateway.web.restores import RunningRestore
 from orch_model.enums import enum_word
 from orch_model.services.canary import promotion_refusal
-from orch_model.services.releases import release_has_run
+from orch_model.services.releases import is_successful
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import (
     CHANGE_KIND_NONE,
@@ -123,13 +123,13 @@ async def _roll_back_stack(call: Call, target: Target) -> Proposal:
     number = call.integer("release")
     keep = call.flag("keepSecrets")
     releases = (target.item.current, *target.item.history)
-    force = any(release.number == number and not release_has_run(release) for release in releases)
+    force = any(release.number == number and not is_successful(release) for release in releases)
     plan = await stacks.plan_rollback(target.name, to=number, force=force, keep_secrets=keep)
     number = plan.restored_release
     options = flags(keep_secrets=keep, force=force, grant=bool(_risky(plan)))
     command = ["stack", "rollback", target.name, "--to", str(number), *options]
     run = partial(stacks.rollback, target.name, to=number, force=force, keep_secrets=keep, if_release=target.release)
-    risks = [f"release {number} never ran"] if force else []
+    risks = [f"release {number} never succeeded"] if force else []
     return Proposal(command, plan, run, risks + _risky(plan), {"release": number})
 
 

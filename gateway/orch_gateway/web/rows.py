@@ -28,7 +28,7 @@ from orch_model.services.modes import (
     start_command,
 )
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import fails_requests, is_rollback, release_has_run
+from orch_model.services.releases import fails_requests, is_rollback, is_successful
 from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
@@ -233,7 +233,7 @@ def _stack_row(stack: Stack) -> Json:
             "restored": release.restored_release,
             **images[release.number],
             "status": enum_word(RolloutPhase, release.phase).replace("_", " "),
-            "hasRun": release_has_run(release),
+            "isSuccessful": is_successful(release),
         }
         for release in (stack.current, *stack.history)
     ]

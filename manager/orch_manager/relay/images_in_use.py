@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager.releases.stack_releases import last_that_ran, rollback_target
+from orch_manager.releases.stack_releases import last_successful, rollback_target
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.access.image_scope import tagged_name
 from orch_model.images.image_mounts import all_images
-from orch_model.services.releases import release_has_run
+from orch_model.services.releases import is_successful
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ContainerSpec
@@ -46,10 +46,10 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
         yield from all_images(service.spec.task.container)
         yield from all_images(service.previous.spec.task.container)
     for stack in reader.all(Stack):
-        good = last_that_ran(stack)
+        good = last_successful(stack)
         target = rollback_target(stack.current, stack.history)
         next_numbers = {release.number for release in (good, target) if release}
-        for release in filter(release_has_run, (stack.current, *stack.history)):
+        for release in filter(is_successful, (stack.current, *stack.history)):
             images = (image for spec in release.spec.services for image in all_images(spec.task.container))
             # Older releases can pull their images again, unless those were built or loaded.
             yield from (image for image in images if release.number in next_numbers or "@" not in image.image_digest)

@@ -9,7 +9,7 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, release_has_run, request_failure
+from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, is_successful, request_failure
 from orch_model.services.revisions import is_waiting
 from orch_model.services.rollout_status import last_exit
 from orch_proto import objects_pb2 as objects
@@ -26,7 +26,7 @@ def is_open(stack: Stack) -> bool:
 
 def is_overdue(release: StackRelease, now_ms: int) -> bool:
     """Returns whether an atomic release has missed its deadline."""
-    return 0 < release.atomic.deadline_unix_ms <= now_ms and not release_has_run(release)
+    return 0 < release.atomic.deadline_unix_ms <= now_ms and not is_successful(release)
 
 
 def only_awaits_promotion(services: Iterable[Service]) -> bool:

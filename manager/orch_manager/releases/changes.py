@@ -158,7 +158,7 @@ def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec
 
 
 def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> CanaryStage.ValueType:
-    """Stops the update from `service` to `edited` at canaries if it tries another task spec than the last that ran."""
+    """Stops the update from `service` to `edited` at canaries if it tries another task spec than the stable one."""
 
     def differs(other: ServiceSpec) -> bool:
         """Returns whether the new spec needs more than a restart or new limits."""

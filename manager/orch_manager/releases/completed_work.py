@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from orch_manager.state import task_states
 from orch_model.services.modes import JOB_MODES, desired_tasks
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import release_has_run
+from orch_model.services.releases import is_successful
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
 from orch_model.services.rollout_status import may_be_one_shot, start_evaluation
 from orch_model.services.vacancies import not_restarted
@@ -65,7 +65,7 @@ def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
                 continue
             if name in release.completed_services:
                 names.add(name)
-            elif release_has_run(release):
+            elif is_successful(release):
                 names.discard(name)
     # If others depend on a service with `service_completed_successfully`, it is a one-shot task, whatever its history.
     dependencies = [each for spec in specs.values() for each in spec.depends_on]

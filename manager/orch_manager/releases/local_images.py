@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from orch_manager.releases.stack_releases import last_that_ran, rollback_target
+from orch_manager.releases.stack_releases import last_successful, rollback_target
 from orch_manager.state import queries
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
@@ -51,6 +51,6 @@ def needed_specs(item: StoreObject | None) -> Iterator[ServiceSpec]:
         if can_roll_back(item):
             yield item.previous.spec
     elif isinstance(item, Stack) and not item.pending_delete:
-        for release in (last_that_ran(item), rollback_target(item.current, item.history)):
+        for release in (last_successful(item), rollback_target(item.current, item.history)):
             if release is not None:
                 yield from release.spec.services

@@ -74,7 +74,7 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
         if is_pod_release(members[0]) and is_pod_release(member) and keeps_sidecar_target(member):
             was_in_stable_pod = pod_revision(member.previous) == pod_revision(members[0].previous)
             if was_in_stable_pod and not has_fallback(member):
-                return f"the previous revision of {name_of(member)} never ran"
+                return f"the previous revision of {name_of(member)} never succeeded"
     return ""
 
 

@@ -44,7 +44,7 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
         reason = "it has been rolled back already, so another rollback would restore the abandoned revision"
         raise FailedPrecondition(what, reason, "deploy the revision that you want")
     if not can_roll_back(service):
-        raise FailedPrecondition(what, "its previous revision never ran", "deploy the revision that you want")
+        raise FailedPrecondition(what, "its previous revision never succeeded", "deploy the revision that you want")
     spec = copy_spec(service.previous.spec)
     if effects.is_same_task_spec(spec, service.spec):
         spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone
@@ -63,14 +63,14 @@ def note_requested_rollback(edited: Service, now_ms: int) -> None:
     status.paused_by = ""
 
 
-def note_restored_release(edited: Service, *, has_run: bool) -> None:
-    """Makes an editable service part of its stack's rollback. `has_run` says whether that release has succeeded.
+def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:
+    """Makes an editable service part of its stack's rollback. `has_succeeded` says whether that release has succeeded.
 
     The abandoned revision is no longer the stable one, so neither a failure nor healing can bring it back.
     """
     if not is_scheduled(edited) or has_fallback(edited):  # otherwise the wait is that of a run
         edited.ClearField("wait")
-    if has_fallback(edited) and has_run:
+    if has_fallback(edited) and has_succeeded:
         edited.stable_revision = edited.revision
     elif has_fallback(edited):
         edited.ClearField("stable_revision")

@@ -10,7 +10,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services import effects
-from orch_model.services.releases import has_same_services, release_has_run
+from orch_model.services.releases import has_same_services, is_successful
 from orch_proto import objects_pb2 as objects
 from orch_proto.control_pb2 import StackRollback
 from orch_proto.objects_pb2 import RolloutPhase, Service, Stack, StackRelease
@@ -23,18 +23,18 @@ UNSUCCESSFUL = (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED, obje
 
 
 def rollback_target(current: StackRelease, earlier: Sequence[StackRelease]) -> StackRelease | None:
-    """Returns the last release that ran before `current`, or None. `earlier` has the newest first.
+    """Returns the last successful release before `current`, or None. `earlier` has the newest first.
 
     Scaling, labels and renewed certificates do not use up the step: unless `current` has failed, releases with the same
-    services are skipped if another one ran.
+    services are skipped if another one has succeeded.
     """
-    ran = _proven(earlier, current)
+    successful = _proven(earlier, current)
     if current.phase not in UNSUCCESSFUL:
         present = _without_renewals(current)
-        for release in ran:
+        for release in successful:
             if not has_same_services(_without_renewals(release), present):
                 return release
-    return ran[0] if ran else None
+    return successful[0] if successful else None
 
 
 def _without_renewals(release: StackRelease) -> StackRelease:
@@ -46,21 +46,21 @@ def _without_renewals(release: StackRelease) -> StackRelease:
     return plain
 
 
-def last_that_ran(stack: Stack, new: StackRelease | None = None) -> StackRelease | None:
-    """Returns the newest release that ran, which may be the current one. `new` is about to replace that."""
-    ran = _proven((stack.current, *stack.history), new or stack.current)
-    return ran[0] if ran else None
+def last_successful(stack: Stack, new: StackRelease | None = None) -> StackRelease | None:
+    """Returns the newest successful release, which may be the current one. `new` is about to replace that."""
+    successful = _proven((stack.current, *stack.history), new or stack.current)
+    return successful[0] if successful else None
 
 
 def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[StackRelease]:
-    """Returns the releases that ran, except those with a task spec that has only had 0 replicas.
+    """Returns the successful releases, except those with a task spec that has only had 0 replicas.
 
     Such a task spec matters only if its service has replicas in `latest`, because a rollback may keep that count.
     """
-    ran = list(filter(release_has_run, releases))
+    successful = list(filter(is_successful, releases))
     wanted = {spec.annotations.name for spec in latest.spec.services if not _is_stopped(spec)}
     tried: dict[str, list[ServiceSpec]] = {}
-    for release in filter(release_has_run, (latest, *ran)):
+    for release in filter(is_successful, (latest, *successful)):
         for spec in filterfalse(_is_stopped, release.spec.services):
             tried.setdefault(spec.annotations.name, []).append(spec)
 
@@ -70,7 +70,7 @@ def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[Stac
             return False
         return not any(effects.is_same_task_spec(spec, other) for other in tried.get(name, ()))
 
-    return [release for release in ran if not any(map(is_untried, release.spec.services))]
+    return [release for release in successful if not any(map(is_untried, release.spec.services))]
 
 
 def _is_stopped(spec: ServiceSpec) -> bool:
@@ -91,16 +91,16 @@ def choose_release(
     history = f"orch stack history {stack.annotations.name}"
     if wanted.to_release:
         release = numbered_release(stack, wanted.to_release, what)
-        if not release_has_run(release) and not wanted.force:
+        if not is_successful(release) and not wanted.force:
             phase = enum_word(RolloutPhase, release.phase).replace("_", " ")
-            why = f"release {release.number} never ran ({phase if release.spec.services else 'no services'})"
+            why = f"release {release.number} never succeeded ({phase if release.spec.services else 'no services'})"
             raise FailedPrecondition(what, why, f"choose another from `{history}`, or add --force")
         return restore(release)
     if is_rolled_back(stack):
         why = f"it has been rolled back to release {current.restored_release} already"
         raise FailedPrecondition(what, why, f"choose a release from `{history}`, and name it with --to")
     if (target := default_target(reader, stack, restore)) is None:
-        raise FailedPrecondition(what, "no earlier release of it ran", f"`{history}` lists the releases")
+        raise FailedPrecondition(what, "it has no earlier successful release", f"`{history}` lists the releases")
     if name := undone_rollback(stack, target):
         why = f"release {target.number} would undo the rollback of {name}"
         raise FailedPrecondition(what, why, f"choose a release from `{history}`, and name it with --to")
@@ -140,7 +140,7 @@ def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> Stack
 
 def is_rolled_back(stack: Stack) -> bool:
     """Returns whether the current release is a rollback that has worked."""
-    return bool(stack.current.restored_release) and release_has_run(stack.current)
+    return bool(stack.current.restored_release) and is_successful(stack.current)
 
 
 def numbered_release(stack: Stack, number: int, what: str) -> StackRelease:

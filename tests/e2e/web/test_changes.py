@@ -24,7 +24,7 @@ services:
       replicas: 2
       update_config: {parallelism: 1, failure_action: pause}
 """
-#: A release that is replaced within its monitor period counts as one that never ran.
+#: A release that is replaced within its monitor period does not count as successful.
 IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n    deploy: {update_config: {monitor: 1ms}}\n"
 
 

@@ -193,7 +193,7 @@ def test_lost_tasks_are_replaced_by_their_own_revision(replicas: int) -> None:
 
 @pytest.mark.parametrize(("replicas", "order"), [(3, ""), (1, START_FIRST)])
 def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
-    """Without any canary, a lost node and scaling up bring more tasks of the revision that ran."""
+    """Without any canary, a lost node and scaling up bring more tasks of the stable revision."""
 
     async def scenario() -> None:
         first, second = release(1, replicas, order), release(2, replicas, order)

@@ -1,4 +1,4 @@
-"""Rollbacks of services and stacks return to what ran, on a whole manager in virtual time."""
+"""Rollbacks of services and stacks return to the last successful revision or release, on a whole manager in virtual time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
 @pytest.mark.parametrize("failed", [BROKEN, BROKEN + CONTINUE, NOWHERE])
 @pytest.mark.parametrize("automatic", [True, False])
 @pytest.mark.slow
-def test_a_rollback_skips_a_revision_that_never_ran(failed: str, *, automatic: bool) -> None:
+def test_a_rollback_skips_a_revision_that_never_succeeded(failed: str, *, automatic: bool) -> None:
     """Whether its update paused, continued without a running task or is stuck, a revision is no rollback target."""
 
     async def scenario() -> None:
@@ -41,7 +41,7 @@ def test_a_rollback_skips_a_revision_that_never_ran(failed: str, *, automatic: b
                 await cluster.roll_back()
             assert (environment(cluster), len(cluster.running())) == (["V=2"], 3)
             await edit(cluster, lambda spec: setattr(spec.mode.replicated, "replicas", 2))
-            with pytest.raises(FailedPrecondition, match="never ran"):
+            with pytest.raises(FailedPrecondition, match="never succeeded"):
                 await request(cluster, rollback=True, force=True)
 
     run(scenario())
@@ -55,7 +55,7 @@ def test_a_first_revision_that_failed_is_no_rollback_target() -> None:
             cluster.behaviour.broken_env = "BROKEN=1"
             await cluster.deploy(shop(BROKEN))
             await cluster.deploy(shop(V2))
-            with pytest.raises(FailedPrecondition, match="never ran"):
+            with pytest.raises(FailedPrecondition, match="never succeeded"):
                 await cluster.roll_back()
 
     run(scenario())
@@ -122,7 +122,7 @@ def test_an_update_can_be_paused_and_resumed() -> None:
 
 
 @pytest.mark.slow
-def test_a_revision_without_replicas_has_not_run() -> None:
+def test_a_revision_without_replicas_is_not_successful() -> None:
     """It was deployed while the service was scaled to 0 for maintenance, and fails once it has tasks."""
 
     async def scenario() -> None:

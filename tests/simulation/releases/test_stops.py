@@ -62,7 +62,7 @@ def test_a_pruned_service_starts_only_if_the_release_fails(program: str, *, pod:
     assert started(story, "site") == ({2} if program == "good" else {1, 2})
 
 
-def test_a_revision_that_never_ran_is_not_stable() -> None:
+def test_a_revision_that_never_succeeded_is_not_stable() -> None:
     story = play(Shape(failure_action="rollback"), Deploy(), Maintain(Deploy("crashes")))
     assert [each.release for each in story.now.of("site")] == [1, 1]
 

@@ -83,11 +83,11 @@ def _configure_rollback(parser: argparse.ArgumentParser) -> None:
 def add_rollback_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options that `run_rollback` reads."""
     parser.add_argument(
-        "--to", type=release_number, default=0, metavar="RELEASE", help="default: the last release that ran"
+        "--to", type=release_number, default=0, metavar="RELEASE", help="default: the last successful release"
     )
     parser.add_argument("--keep-secrets", action="store_true", help="keep the present content of the secrets")
     parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
-    parser.add_argument("-f", "--force", action="store_true", help="also restore a release that never ran")
+    parser.add_argument("-f", "--force", action="store_true", help="also restore an unsuccessful release")
     _add_grant_options(parser)
     add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
@@ -152,9 +152,9 @@ async def _after_failure(
     cluster: orch.Client, deployment: orch.Deployment, arguments: argparse.Namespace, status: int
 ) -> int:
     """Follows the rollback of an atomic deploy, or else says what runs now. Returns the exit status."""
-    if not deployment.last_good_release:
+    if not deployment.last_successful_release:
         if arguments.atomic:
-            note(f"Stack {deployment.name} is not rolled back: it has no earlier release that ran")
+            note(f"Stack {deployment.name} is not rolled back: it has no earlier successful release")
         return status
     rollback = await cluster.stacks.atomic_rollback(deployment) if deployment.is_atomic else None
     if rollback:
@@ -163,7 +163,7 @@ async def _after_failure(
         return EXIT_ERROR if failed else EXIT_ROLLED_BACK
     for line in mixed_stack_lines(deployment, await cluster.stacks.service_revisions(deployment)):
         note(line)
-    difference = await cluster.stacks.diff(deployment.name, deployment.last_good_release)
+    difference = await cluster.stacks.diff(deployment.name, deployment.last_successful_release)
     if difference.changes:
         note(rollback_advice(deployment))
     return EXIT_ERROR if deployment.is_atomic else status

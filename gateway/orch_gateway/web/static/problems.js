@@ -13,9 +13,9 @@ function pageOf({ kind, name }) {
 
 const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 
-/** The button that returns a stack to the last earlier release that ran, if there is one. */
+/** The button that returns a stack to the last successful release before the current one, if there is one. */
 export function RollBackStack({ stack }) {
-  const release = stack.releases.slice(1).find((each) => each.hasRun)?.number;
+  const release = stack.releases.slice(1).find((each) => each.isSuccessful)?.number;
   // After a rollback, that may be the release which the user has just given up. The history has them all.
   if (!release || stack.isRolledBack) return null;
   const label = `Roll back to release ${release}`;

@@ -39,7 +39,7 @@ from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_manager.releases.service_phases import retry_if_unwell
-from orch_manager.releases.stack_releases import last_that_ran
+from orch_manager.releases.stack_releases import last_successful
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
@@ -50,7 +50,7 @@ from orch_model.limits import stack_size_problems
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import has_same_services, is_paused_by_failure, release_has_run
+from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
@@ -173,7 +173,7 @@ class DeploymentPlanner:
         if self._restored is not None:
             for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
                 if isinstance(item, Service):
-                    note_restored_release(item, has_run=release_has_run(self._restored))
+                    note_restored_release(item, has_succeeded=is_successful(self._restored))
         if self._replaced:
             self._adopt_counts()
         written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
@@ -243,12 +243,12 @@ class DeploymentPlanner:
         """Returns whether a request needs a release of its own, even if it changes nothing."""
         if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
             return True  # that release has been given up
-        return bool(self._request.atomic_timeout_ms) and not release_has_run(current) and not self._is_retry
+        return bool(self._request.atomic_timeout_ms) and not is_successful(current) and not self._is_retry
 
     def _write_stack(self) -> None:
         number = self._stack.current.number if self._stack else 0
         if self._stack and not self._result.changed and not self._is_new_attempt(self._stack.current):
-            self._result.last_good_release = (last_that_ran(self._stack) or StackRelease()).number
+            self._result.last_successful_release = (last_successful(self._stack) or StackRelease()).number
             self._result.release = number
             return
         after = PendingState(self._reader)
@@ -272,11 +272,11 @@ class DeploymentPlanner:
             stack.annotations.name = self._spec.name
             self._result.creates.append(stack)
             return
-        self._result.last_good_release = (last_that_ran(self._stack, release) or StackRelease()).number
+        self._result.last_successful_release = (last_successful(self._stack, release) or StackRelease()).number
         stack = copy_of(self._stack)
-        if self._request.atomic_timeout_ms and self._result.last_good_release:
+        if self._request.atomic_timeout_ms and self._result.last_successful_release:
             release.request_id = self._request.request_id
-            release.atomic.fallback_release = self._result.last_good_release
+            release.atomic.fallback_release = self._result.last_successful_release
             release.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
         if self._restored is not None and stack.current.atomic.HasField("failure"):
             stack.current.atomic.warnings.extend(self._result.warnings[:_STORED_WARNINGS])

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from orch_manager.releases.completed_work import runs_once
-from orch_manager.releases.stack_releases import last_that_ran, rollback_target
+from orch_manager.releases.stack_releases import last_successful, rollback_target
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
@@ -53,7 +53,7 @@ def _kept(reader: StoreReader, stack: Stack, new: StackRelease) -> list[StackRel
     The size of a release includes the secrets and configs that are kept only for it.
     """
     earlier = [stack.current, *stack.history]
-    good = last_that_ran(stack, new)
+    good = last_successful(stack, new)
     before = rollback_target(good, [each for each in earlier if each.number < good.number]) if good else None
     kept: dict[int, StackRelease] = {}
     counted = {*new.secret_ids.values(), *new.config_ids.values()}

@@ -53,8 +53,8 @@ class Deployment:
     changes: list[ObjectChange] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
-    #: The last release that ran before this deploy, or 0.
-    last_good_release: int = 0
+    #: The last successful release before this deploy, or 0.
+    last_successful_release: int = 0
     #: For `Transaction.declared_access_rules`.
     access_rules: AccessRulesByHost = field(default_factory=dict)
 

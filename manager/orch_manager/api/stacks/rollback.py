@@ -30,7 +30,7 @@ def release_to_restore(reader: StoreReader, request: ApplyStackRequest, what: st
 
     Raises:
         NotFound: the stack or the release does not exist.
-        FailedPrecondition: the release never ran, or there is none to return to.
+        FailedPrecondition: the release never succeeded, or there is none to return to.
     """
     stack = _stack(reader, request.spec.name, what)
     if request.request_id and request.request_id == stack.current.request_id:

@@ -130,7 +130,7 @@ class StackApi:
             release=deployment.release,
             changes=deployment.changes,
             warnings=[*facts.warnings, *deployment.warnings],
-            last_good_release=deployment.last_good_release,
+            last_successful_release=deployment.last_successful_release,
             restored_release=restored.number if restored else 0,
             grants=deployment.grants,
         )

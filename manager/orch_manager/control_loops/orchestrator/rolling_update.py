@@ -380,7 +380,7 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     if service.previous.stays_stopped and not service.previous.lost_slots:
         action = FailureAction.FAILURE_ACTION_ROLLBACK  # the new revision has all slots, and would keep them in a pause
-    # A spec that has run, for example one that is only restarted, is itself the last revision that ran.
+    # A spec that has succeeded, for example one that is only restarted, is itself the last successful revision.
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
         return SetUpdateState(

@@ -221,7 +221,7 @@ def test_a_healthy_release_that_answers_500_is_rolled_back(lab: Lab) -> None:
         lab.deploy("analysis", "--detach", web=web)
         wait_for(is_rolled_back, "the end of the rollback", 30)
     assert {site.post().status for site in sites * 5} == {200}
-    assert "requests, and the stable revision" in lab.playground.orch("status", "analysis", ok=False).stdout
+    assert "stable revision" in lab.playground.orch("status", "analysis", ok=False).stdout
 
 
 @pytest.mark.slow

@@ -103,13 +103,13 @@ class Deploy(Operation):
             await asyncio.sleep(TIMEOUT_S + 20)
             status = (await world.history())[deployment.release]
             has_failed = status not in ("succeeded", "canary")
-            restored = deployment.last_good_release if has_failed else 0
+            restored = deployment.last_successful_release if has_failed else 0
             text = "\n".join(change_lines(deployment.changes))
             return await self._note_rollback(world, deployment, Result(text=text, restored=restored))
         try:
             result = _result(await world.api.stacks.wait_converged(deployment, timeout_s=TIMEOUT_S))
         except orch.NotConvergedError as error:
-            result = replace(_result(error.progress), restored=deployment.last_good_release)
+            result = replace(_result(error.progress), restored=deployment.last_successful_release)
         return await self._note_rollback(world, deployment, result)
 
     async def _note_rollback(self, world: World, deployment: orch.Deployment, result: Result) -> Result:

@@ -289,7 +289,7 @@ class RollsItselfBack(FakeControl):
 
     async def ApplyStack(self, request: Any, context: Any) -> Any:  # noqa: N802
         response = await super().ApplyStack(request, context)
-        response.release, response.last_good_release = 2, 1
+        response.release, response.last_successful_release = 2, 1
         for service in self.services():
             service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
         return response

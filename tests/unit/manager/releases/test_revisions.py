@@ -50,12 +50,12 @@ def test_an_unproven_sidecar_does_not_become_stable_by_being_replaced(network: s
     assert has_fallback(revise(service, spec)) == becomes_stable
 
 
-@pytest.mark.parametrize("has_run", [False, True])
-def test_a_stack_rollback_leaves_no_way_back_to_the_abandoned_revision(*, has_run: bool) -> None:
+@pytest.mark.parametrize("has_succeeded", [False, True])
+def test_a_stack_rollback_leaves_no_way_back_to_the_abandoned_revision(*, has_succeeded: bool) -> None:
     """The restored revision is stable at once if it has succeeded before."""
     service = updated()
-    note_restored_release(service, has_run=has_run)
-    assert (has_fallback(service), is_stable(service)) == (False, has_run)
+    note_restored_release(service, has_succeeded=has_succeeded)
+    assert (has_fallback(service), is_stable(service)) == (False, has_succeeded)
 
 
 def test_an_automatic_rollback_leaves_out_the_ports_that_others_have_taken() -> None:
