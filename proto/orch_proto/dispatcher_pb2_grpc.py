@@ -193,6 +193,7 @@ class RelayServicer:
 
     def HandOverVolumes(self, request, context):
         """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
+        A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -76,7 +76,9 @@ class RelayStub:
     ReportNodeRefusal: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]
     """Adds a request that the node refused on one of its own sockets to the audit log."""
     HandOverVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]
-    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move."""
+    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
+    A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+    """
 
 @_typing.type_check_only
 class RelayAsyncStub(RelayStub):
@@ -94,7 +96,9 @@ class RelayAsyncStub(RelayStub):
     ReportNodeRefusal: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]  # type: ignore[assignment]
     """Adds a request that the node refused on one of its own sockets to the audit log."""
     HandOverVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]  # type: ignore[assignment]
-    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move."""
+    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
+    A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+    """
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -151,6 +155,8 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.HandOverVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.HandOverVolumesResponse, _abc.Awaitable[_dispatcher_pb2.HandOverVolumesResponse]]:
-        """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move."""
+        """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
+        A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+        """
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -111,7 +111,7 @@ class NodeShutdown:
         await _wait_until(self._stop_remaining, limit_s)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
         await self._ingress.stop()
-        failures = await self._hand_over_volumes()
+        failures = await self._send_last_snapshots()
         for failure in failures:
             log.warning("node.last_snapshot_failed", reason=failure)
         await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
@@ -121,7 +121,7 @@ class NodeShutdown:
         log.info("node.stopped", leader_informed=is_reported, stuck_tasks=len(stuck))
         return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck] + failures
 
-    async def _hand_over_volumes(self) -> list[str]:
+    async def _send_last_snapshots(self) -> list[str]:
         """Has the leader send the last snapshots to the standbys, even across an election. Returns what has failed."""
         try:
             if not await asyncio.to_thread(self._pool.volumes_with_snapshots):

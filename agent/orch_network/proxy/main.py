@@ -1,8 +1,8 @@
 """The proxy process: ``python -m orch_network.proxy.main DIRECTORY``.
 
 The keeper runs it in the host namespace and holds its listening sockets, so a crash drops established connections but
-refuses no new ones. It exits when it has no ports and no connections left. SIGUSR1 makes it hand over to a new process
-without closing established connections.
+refuses no new ones. It exits when it has no ports and no connections left. SIGUSR1 causes a hot restart: a new process
+takes over without closing established connections.
 """
 
 # pathlib is avoided to save memory.
@@ -112,7 +112,7 @@ class Proxy:
             self._loop.after(_RETRY_S, self._retry)
         self._exit_if_idle()
 
-    def hand_over(self) -> None:
+    def hot_restart(self) -> None:
         """Exits so that the keeper starts a successor, while a child process drains the established connections."""
         if not self._connections:
             os._exit(0)
@@ -226,14 +226,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     loop = Loop(lambda failure: write_event(ERROR, "proxy.error", why=f"{type(failure).__name__}: {failure}"))
     keeper = FdStore.from_environment(lambda failure: write_event(WARNING, "proxy.keeper_lost", why=failure))
     proxy = Proxy(directory, keeper, loop)
-    handover = os.eventfd(0)
-    signal.signal(signal.SIGUSR1, lambda _number, _frame: os.eventfd_write(handover, 1))
+    restart_request = os.eventfd(0)
+    signal.signal(signal.SIGUSR1, lambda _number, _frame: os.eventfd_write(restart_request, 1))
 
-    def hand_over(_events: int) -> None:
-        loop.forget(handover)
-        proxy.hand_over()
+    def hot_restart(_events: int) -> None:
+        loop.forget(restart_request)
+        proxy.hot_restart()
 
-    loop.watch(handover, hand_over)
+    loop.watch(restart_request, hot_restart)
     # If this fails, the proxy merely counts as outdated.
     with contextlib.suppress(OSError), open(f"{directory}/{PROXY_VERSION_FILE}", "w", encoding="ascii") as file:
         json.dump(installed_version(), file)

@@ -20,8 +20,8 @@ from orch_runtime.names import DEFAULT_POOL_SIZE, SOCKET_NAME
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.core import Supervisor
 from orch_runtime.supervisor.execs import Execs
+from orch_runtime.supervisor.fd_transfer import receive_fds, transfer_fds_and_exit
 from orch_runtime.supervisor.fork_server import ForkServer
-from orch_runtime.supervisor.handover import hand_over_and_exit, receive_handover
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.output_pipe import fork_pipe_server
 from orch_runtime.supervisor.recovery import recover
@@ -52,7 +52,7 @@ def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
 def _acquire_lock(root: str, channel: socket.socket) -> bool:
     """Waits for the lock that keeps two supervisors from replacing each other's sockets.
 
-    The lock is held until this process exits or starts a handover.
+    The lock is held until this process exits or starts to transfer its descriptors to a successor.
 
     Returns:
         False if the keeper died in the meantime.
@@ -70,7 +70,7 @@ def _on_keeper(supervisor: Supervisor, channel: socket.socket) -> None:
         os.close(fd)
     if message is None:
         # The keeper has died. Containers keep running, and the next supervisor adopts them from their state files.
-        hand_over_and_exit(supervisor)
+        transfer_fds_and_exit(supervisor)
     supervisor.read_exits()
 
 
@@ -103,7 +103,7 @@ def main(arguments: list[str]) -> int:
     store.restore()
     if not _acquire_lock(root, store.channel):
         return 0
-    receive_handover(root, store)
+    receive_fds(root, store)
     base = f"{root}/stage"
     os.makedirs(base, 0o700, exist_ok=True)
     cgroups = open_backend(options["--cgroup-parent"])

@@ -45,7 +45,7 @@ class RelayService(RelayServicer):
         broker: serves `Open`.
         delivery: serves `FetchImage`.
         permits: the builds that nodes are running.
-        hand_over: serves `HandOverVolumes` for a node's ID.
+        send_last_snapshots: serves `HandOverVolumes` for a node's ID.
         bases: serves `BuildBase`.
     """
 
@@ -55,7 +55,7 @@ class RelayService(RelayServicer):
         broker: RelayBroker,
         delivery: ImageDelivery,
         permits: NodePermits,
-        hand_over: Callable[[str], Awaitable[list[str]]],
+        send_last_snapshots: Callable[[str], Awaitable[list[str]]],
         *,
         bases: BuildBases,
     ) -> None:
@@ -63,7 +63,7 @@ class RelayService(RelayServicer):
         self._broker = broker
         self._delivery = delivery
         self._permits = permits
-        self._hand_over = hand_over
+        self._send_last_snapshots = send_last_snapshots
         self._bases = bases
 
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
@@ -97,7 +97,7 @@ class RelayService(RelayServicer):
         """Sends the last snapshots of a node that shuts down."""
         del context
         current_call().require_node(request.node_id)
-        return HandOverVolumesResponse(failures=await self._hand_over(request.node_id))
+        return HandOverVolumesResponse(failures=await self._send_last_snapshots(request.node_id))
 
     async def ReportNodeRefusal(self, request: NodeRefusal, context: Any) -> NodeRefusalResponse:
         """Records a refusal under the node's own name, because the manager cannot verify it."""

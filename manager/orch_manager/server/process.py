@@ -251,7 +251,7 @@ class Manager:
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         delivery = ImageDelivery(self.store, broker, calls, permits)
         bases = BuildBases(self.store, calls, image_copies, permits)
-        self._relays = RelayService(self.store, broker, delivery, permits, transfers.hand_over, bases=bases)
+        self._relays = RelayService(self.store, broker, delivery, permits, transfers.send_last_snapshots, bases=bases)
         self._autolock = Autolock(self.store, options.node_id, options.unlock_key, self._migration.lock, peers)
         self.control = ControlService(
             self.store,

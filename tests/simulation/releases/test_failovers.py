@@ -198,13 +198,13 @@ async def describe(world: World, node: ProgramNode, *, is_stopping: bool) -> Non
 async def test_a_shutdown_loses_nothing_until_the_node_returns(world: World) -> None:
     """Only a node that has announced it gets a last snapshot."""
     old, new = nodes(world)
-    hand_over = world.manager.control.transfers.hand_over
+    send_last_snapshots = world.manager.control.transfers.send_last_snapshots
     with pytest.raises(FailedPrecondition):
-        await hand_over(old.node_id)
+        await send_last_snapshots(old.node_id)
     for returns in (True, False):
         old.commit_row(DATA)
         await describe(world, old, is_stopping=True)
-        assert not await hand_over(old.node_id)
+        assert not await send_last_snapshots(old.node_id)
         assert current(world).standby.is_final
         if returns:
             await describe(world, old, is_stopping=False)

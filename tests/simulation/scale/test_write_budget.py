@@ -75,7 +75,7 @@ def test_a_node_cannot_flood_the_store_with_shutdowns() -> None:
         started_s = now_s()
         for _ in range(1000):
             with pytest.raises(FailedPrecondition):
-                await cluster.manager.control.transfers.hand_over("node0")
+                await cluster.manager.control.transfers.send_last_snapshots("node0")
         assert now_s() - started_s > 60
         await cluster.finish()
 

@@ -7,13 +7,13 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import Any, Final
 
+from orch_manager.api.volume_transfers import shutdowns
 from orch_manager.api.volume_transfers.archives import Export, Import
 from orch_manager.api.volume_transfers.conversions import Conversion, Conversions, is_conversion
 from orch_manager.api.volume_transfers.failovers import Failover, FailoverDryRun, fail_over
 from orch_manager.api.volume_transfers.locks import VolumeLocks
 from orch_manager.api.volume_transfers.moves import Move
 from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
-from orch_manager.api.volume_transfers.shutdowns import hand_over_volumes
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
@@ -83,9 +83,9 @@ class VolumeTransferApi:
         dry_run = RestoreDryRun if request.kind == request.KIND_RESTORE else FailoverDryRun
         return await dry_run(self._parts, TransferStreams(self.registry, self.broker), request).plan()
 
-    async def hand_over(self, node_id: str) -> list[str]:
-        """See `hand_over_volumes`."""
-        return await hand_over_volumes(self._parts, node_id)
+    async def send_last_snapshots(self, node_id: str) -> list[str]:
+        """See `shutdowns.send_last_snapshots`."""
+        return await shutdowns.send_last_snapshots(self._parts, node_id)
 
     async def serve(self, context: Any) -> AsyncGenerator[RelayOutput]:
         """Runs the transfer that the first message describes."""

@@ -28,7 +28,7 @@ _log = loggers.get("volumes")
 _GROUPS_AT_ONCE: Final = 2
 
 
-async def hand_over_volumes(parts: LeaderParts, node_id: str) -> list[str]:
+async def send_last_snapshots(parts: LeaderParts, node_id: str) -> list[str]:
     """Sends a last snapshot of each group on a node, and moves those with `failover`. Returns what has failed.
 
     Raises:
@@ -46,18 +46,18 @@ async def hand_over_volumes(parts: LeaderParts, node_id: str) -> list[str]:
     slots = asyncio.Semaphore(_GROUPS_AT_ONCE)
     failures: list[str] = []
 
-    async def hand_over(group: StandbyGroup) -> None:
+    async def try_group(group: StandbyGroup) -> None:
         try:
             with CancellationGuard():
                 async with slots, asyncio.timeout(defaults.SHUTDOWN_SNAPSHOTS_MS / 1000):
-                    await _hand_over(parts, group)
+                    await _send_last_snapshot(parts, group)
         except (OrchError, TimeoutError) as error:
-            _log.warning("volume.handover_failed", volumes=list(group.volumes), reason=error)
+            _log.warning("volume.last_snapshot_failed", volumes=list(group.volumes), reason=error)
             failures.append(str(error) or f"the last snapshot of {', '.join(group.volumes)} took too long")
 
     async with TaskGroup() as tasks:
         for group in await store.read_in_thread(node_id, lambda: _groups_on(store, node_id)):
-            tasks.create_task(hand_over(group), name="volume-handover")
+            tasks.create_task(try_group(group), name="last-snapshot")
     return failures
 
 
@@ -73,7 +73,7 @@ def _groups_on(reader: StoreReader, node_id: str) -> list[StandbyGroup]:
     return [group for group in groups if group.node_id == node_id and group.standby.node_id]
 
 
-async def _hand_over(parts: LeaderParts, group: StandbyGroup) -> None:
+async def _send_last_snapshot(parts: LeaderParts, group: StandbyGroup) -> None:
     """The snapshot comes first, so that a move that is refused or interrupted still leaves nothing to lose."""
     store = parts.registry.store
     streams = TransferStreams(parts.registry, parts.broker)

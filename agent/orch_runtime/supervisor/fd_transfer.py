@@ -1,4 +1,4 @@
-"""Hands descriptors over to the next supervisor when the keeper dies.
+"""Transfers file descriptors to the next supervisor when the keeper dies.
 
 A supervisor stops serving when its keeper dies, so that it does not compete with its successor. It cannot simply exit,
 however. A terminal is hung up when its master closes, and the exit status of a process that something else reaps is
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from orch_runtime.supervisor.core import Supervisor
 
+#: A supervisor of 0.2.0 may be waiting under this name.
 _SOCKET_NAME = "handover.sock"
 _TAKEN = b"taken"
 _RESPONSE_TIMEOUT_S = 10.0
@@ -35,7 +36,7 @@ _RESPONSE_TIMEOUT_S = 10.0
 _RETENTION_S = 600.0
 
 
-def hand_over_and_exit(supervisor: Supervisor) -> NoReturn:
+def transfer_fds_and_exit(supervisor: Supervisor) -> NoReturn:
     """Waits until a successor has taken over the containers' descriptors, then exits."""
     try:
         thaw_all(supervisor)
@@ -43,7 +44,7 @@ def hand_over_and_exit(supervisor: Supervisor) -> NoReturn:
         if held:
             _hold(f"{supervisor.root}/{_SOCKET_NAME}", held)
     except Exception as error:
-        log_failure("handover.send_failed", error, effect="terminals and exit codes may be lost")
+        log_failure("fd_transfer.send_failed", error, effect="terminals and exit codes may be lost")
     os._exit(0)
 
 
@@ -84,10 +85,10 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
                 if successor.recv(len(_TAKEN)) == _TAKEN:
                     return
             except OSError:
-                continue  # the successor died during the handover; wait for the next one
+                continue  # the successor died during the transfer; wait for the next one
 
 
-def receive_handover(root: str, store: fdstore.FdStore) -> None:
+def receive_fds(root: str, store: fdstore.FdStore) -> None:
     """Receives descriptors from a previous supervisor whose keeper died, and stores them in the new keeper."""
     path = f"{root}/{_SOCKET_NAME}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
@@ -95,7 +96,7 @@ def receive_handover(root: str, store: fdstore.FdStore) -> None:
         try:
             connection.connect(path)
         except OSError:
-            return  # the usual case: no handover is pending
+            return  # the usual case: no transfer is pending
         try:
             while True:
                 message, descriptors = fdstore.receive(connection)
@@ -107,4 +108,4 @@ def receive_handover(root: str, store: fdstore.FdStore) -> None:
             os.unlink(path)
             connection.send(_TAKEN)
         except OSError as error:
-            log_failure("handover.receive_failed", error, effect="terminals and exit codes may be lost")
+            log_failure("fd_transfer.receive_failed", error, effect="terminals and exit codes may be lost")
