@@ -291,8 +291,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "create": Subcommand(
                 "notify:CREATE", "Send a message to a URL when a problem appears and when it clears", aliases=("add",)
             ),
-            "ls": Subcommand("notify:LS", "List destinations and their last delivery", aliases=("list",)),
-            "rm": Subcommand("notify:RM", "Remove destinations", aliases=("remove",)),
+            "ls": Subcommand("notify:LS", "List receivers and their last delivery", aliases=("list",)),
+            "rm": Subcommand("notify:RM", "Remove receivers", aliases=("remove",)),
             "test": Subcommand("notify:TEST", "Send a test message"),
         },
     ),

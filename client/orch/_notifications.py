@@ -1,4 +1,4 @@
-"""The handle for the destinations of notifications."""
+"""The handle for the receivers of notifications."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Final
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection
 from orch_model.status.problem import Severity
-from orch_proto.control_pb2 import AddDestinationRequest, DestinationRequest, ListDestinationsRequest
+from orch_proto.control_pb2 import AddReceiverRequest, ListReceiversRequest, ReceiverRequest
 from orch_proto.defaults import NOTIFY_SEND_TIMEOUT_MS
-from orch_proto.objects_pb2 import Destination
+from orch_proto.objects_pb2 import Receiver
 from orch_rpc.errors import rpc_errors
 
 _SENDING_TIMEOUT_S: Final = CALL_TIMEOUT_S + NOTIFY_SEND_TIMEOUT_MS / 1000
@@ -30,12 +30,12 @@ class Notifications:
         heartbeat: bool = False,
         stacks: Sequence[str] = (),
         severity: Severity = Severity.WARNING,
-    ) -> Destination:
-        """Adds a destination, or returns the one that has this URL. No call returns the URL.
+    ) -> Receiver:
+        """Adds a receiver, or returns the one that has this URL. No call returns the URL.
 
         Args:
             url: a webhook's http or https URL, or one of Apprise, such as ``ntfys://HOST/TOPIC``.
-            name: by default the kind of destination, such as ``webhook`` or ``webhook-2``.
+            name: by default the kind of receiver, such as ``webhook`` or ``webhook-2``.
             heartbeat: request the URL every minute while the cluster has a working leader, and send no messages.
             stacks: send only the problems of these stacks, which need not exist yet.
             severity: send only the problems that are at least this bad.
@@ -44,37 +44,37 @@ class Notifications:
             InvalidArgument: the URL, the name or a limit is not valid.
             AlreadyExists: the name is taken, or the URL has another name or other limits.
         """
-        request = AddDestinationRequest(
+        request = AddReceiverRequest(
             url=url,
             name=name,
             heartbeat=heartbeat,
             stacks=[stacks] if isinstance(stacks, str) else stacks,
             only_critical=Severity(severity) is Severity.CRITICAL,
         )
-        with rpc_errors("add the destination"):
-            return (await self._connection.control.AddDestination(request, timeout=_SENDING_TIMEOUT_S)).destinations[0]
+        with rpc_errors("add the receiver"):
+            return (await self._connection.control.AddReceiver(request, timeout=_SENDING_TIMEOUT_S)).receivers[0]
 
-    async def list(self) -> builtins.list[Destination]:
-        """Returns the destinations, each with the result of its last delivery."""
-        with rpc_errors("list the destinations"):
-            return list((await self._connection.control.ListDestinations(ListDestinationsRequest())).destinations)
+    async def list(self) -> builtins.list[Receiver]:
+        """Returns the receivers, each with the result of its last delivery."""
+        with rpc_errors("list the receivers"):
+            return list((await self._connection.control.ListReceivers(ListReceiversRequest())).receivers)
 
-    async def remove(self, name: str) -> Destination:
-        """Removes the destination with this name or URL, and returns it.
-
-        Raises:
-            NotFound: there is no such destination.
-        """
-        with rpc_errors("remove the destination"):
-            return (await self._connection.control.RemoveDestination(DestinationRequest(name=name))).destinations[0]
-
-    async def test(self, name: str = "") -> builtins.list[Destination]:
-        """Sends a test message to one destination, or to all. Returns them, with any failure in `last_delivery.error`.
+    async def remove(self, name: str) -> Receiver:
+        """Removes the receiver with this name or URL, and returns it.
 
         Raises:
-            NotFound: there is no such destination.
+            NotFound: there is no such receiver.
         """
-        request = DestinationRequest(name=name)
+        with rpc_errors("remove the receiver"):
+            return (await self._connection.control.RemoveReceiver(ReceiverRequest(name=name))).receivers[0]
+
+    async def test(self, name: str = "") -> builtins.list[Receiver]:
+        """Sends a test message to one receiver, or to all. Returns them, with any failure in `last_delivery.error`.
+
+        Raises:
+            NotFound: there is no such receiver.
+        """
+        request = ReceiverRequest(name=name)
         with rpc_errors("send a test message"):
-            response = await self._connection.control.TestDestinations(request, timeout=_SENDING_TIMEOUT_S)
-        return list(response.destinations)
+            response = await self._connection.control.TestReceivers(request, timeout=_SENDING_TIMEOUT_S)
+        return list(response.receivers)

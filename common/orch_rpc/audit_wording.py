@@ -399,12 +399,12 @@ def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAct
     return AuditAction(f"remove the login of {owner} for {subject}", subject)
 
 
-def on_destination(verb: str, unnamed: str) -> Describer:
-    """Returns the describer for requests about a destination. `unnamed` is the fallback if they give no name."""
+def on_receiver(verb: str, unnamed: str) -> Describer:
+    """Returns the describer for requests about a receiver. `unnamed` is the fallback if they give no name."""
 
     def describer(request: Any, _find: Finder) -> AuditAction:
         is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret
-        subject = f"notification destination {request.name}" if is_name else ""
+        subject = f"notification receiver {request.name}" if is_name else ""
         return AuditAction(f"{verb} {subject or unnamed}", subject)
 
     return describer

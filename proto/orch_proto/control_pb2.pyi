@@ -999,7 +999,7 @@ class Traffic(_message.Message):
 Global___Traffic: _TypeAlias = Traffic  # noqa: Y015
 
 @_typing.final
-class AddDestinationRequest(_message.Message):
+class AddReceiverRequest(_message.Message):
     """---- notifications ---------------------------------------------------------------------------------"""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1011,12 +1011,12 @@ class AddDestinationRequest(_message.Message):
     ONLY_CRITICAL_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     name: _builtins.str
-    """By default, the kind of destination: "slack", "webhook", "webhook-2"."""
+    """By default, the kind of receiver: "slack", "webhook", "webhook-2"."""
     heartbeat: _builtins.bool
     only_critical: _builtins.bool
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """See Destination. The stacks need not exist yet."""
+        """See Receiver. The stacks need not exist yet."""
 
     def __init__(
         self,
@@ -1033,10 +1033,10 @@ class AddDestinationRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AddDestinationRequest: _TypeAlias = AddDestinationRequest  # noqa: Y015
+Global___AddReceiverRequest: _TypeAlias = AddReceiverRequest  # noqa: Y015
 
 @_typing.final
-class ListDestinationsRequest(_message.Message):
+class ListReceiversRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -1048,10 +1048,10 @@ class ListDestinationsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListDestinationsRequest: _TypeAlias = ListDestinationsRequest  # noqa: Y015
+Global___ListReceiversRequest: _TypeAlias = ListReceiversRequest  # noqa: Y015
 
 @_typing.final
-class DestinationRequest(_message.Message):
+class ReceiverRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -1067,27 +1067,27 @@ class DestinationRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DestinationRequest: _TypeAlias = DestinationRequest  # noqa: Y015
+Global___ReceiverRequest: _TypeAlias = ReceiverRequest  # noqa: Y015
 
 @_typing.final
-class DestinationsResponse(_message.Message):
+class ReceiversResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    RECEIVERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def destinations(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Destination]: ...
+    def receivers(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Receiver]: ...
     def __init__(
         self,
         *,
-        destinations: _abc.Iterable[_objects_pb2.Destination] | None = ...,
+        receivers: _abc.Iterable[_objects_pb2.Receiver] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["receivers", b"receivers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DestinationsResponse: _TypeAlias = DestinationsResponse  # noqa: Y015
+Global___ReceiversResponse: _TypeAlias = ReceiversResponse  # noqa: Y015
 
 @_typing.final
 class SetLoginRequest(_message.Message):

@@ -231,25 +231,25 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.SetExternalAccountRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.SetExternalAccountResponse.FromString,
                 _registered_method=True)
-        self.AddDestination = channel.unary_unary(
-                '/orch.v1.Control/AddDestination',
-                request_serializer=orch__proto_dot_control__pb2.AddDestinationRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+        self.AddReceiver = channel.unary_unary(
+                '/orch.v1.Control/AddReceiver',
+                request_serializer=orch__proto_dot_control__pb2.AddReceiverRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ReceiversResponse.FromString,
                 _registered_method=True)
-        self.ListDestinations = channel.unary_unary(
-                '/orch.v1.Control/ListDestinations',
-                request_serializer=orch__proto_dot_control__pb2.ListDestinationsRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+        self.ListReceivers = channel.unary_unary(
+                '/orch.v1.Control/ListReceivers',
+                request_serializer=orch__proto_dot_control__pb2.ListReceiversRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ReceiversResponse.FromString,
                 _registered_method=True)
-        self.RemoveDestination = channel.unary_unary(
-                '/orch.v1.Control/RemoveDestination',
-                request_serializer=orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+        self.RemoveReceiver = channel.unary_unary(
+                '/orch.v1.Control/RemoveReceiver',
+                request_serializer=orch__proto_dot_control__pb2.ReceiverRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ReceiversResponse.FromString,
                 _registered_method=True)
-        self.TestDestinations = channel.unary_unary(
-                '/orch.v1.Control/TestDestinations',
-                request_serializer=orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+        self.TestReceivers = channel.unary_unary(
+                '/orch.v1.Control/TestReceivers',
+                request_serializer=orch__proto_dot_control__pb2.ReceiverRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ReceiversResponse.FromString,
                 _registered_method=True)
         self.SetBackupTarget = channel.unary_unary(
                 '/orch.v1.Control/SetBackupTarget',
@@ -581,27 +581,27 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def AddDestination(self, request, context):
-        """Adds a destination for notifications. Adding a URL again changes nothing.
+    def AddReceiver(self, request, context):
+        """Adds a receiver for notifications. Adding a URL again changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListDestinations(self, request, context):
+    def ListReceivers(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RemoveDestination(self, request, context):
+    def RemoveReceiver(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def TestDestinations(self, request, context):
-        """Sends a test message to one destination, or without a name to all, and returns the results.
+    def TestReceivers(self, request, context):
+        """Sends a test message to one receiver, or without a name to all, and returns the results.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -895,25 +895,25 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_control__pb2.SetExternalAccountRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.SetExternalAccountResponse.SerializeToString,
             ),
-            'AddDestination': grpc.unary_unary_rpc_method_handler(
-                    servicer.AddDestination,
-                    request_deserializer=orch__proto_dot_control__pb2.AddDestinationRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            'AddReceiver': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddReceiver,
+                    request_deserializer=orch__proto_dot_control__pb2.AddReceiverRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ReceiversResponse.SerializeToString,
             ),
-            'ListDestinations': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListDestinations,
-                    request_deserializer=orch__proto_dot_control__pb2.ListDestinationsRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            'ListReceivers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListReceivers,
+                    request_deserializer=orch__proto_dot_control__pb2.ListReceiversRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ReceiversResponse.SerializeToString,
             ),
-            'RemoveDestination': grpc.unary_unary_rpc_method_handler(
-                    servicer.RemoveDestination,
-                    request_deserializer=orch__proto_dot_control__pb2.DestinationRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            'RemoveReceiver': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveReceiver,
+                    request_deserializer=orch__proto_dot_control__pb2.ReceiverRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ReceiversResponse.SerializeToString,
             ),
-            'TestDestinations': grpc.unary_unary_rpc_method_handler(
-                    servicer.TestDestinations,
-                    request_deserializer=orch__proto_dot_control__pb2.DestinationRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            'TestReceivers': grpc.unary_unary_rpc_method_handler(
+                    servicer.TestReceivers,
+                    request_deserializer=orch__proto_dot_control__pb2.ReceiverRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ReceiversResponse.SerializeToString,
             ),
             'SetBackupTarget': grpc.unary_unary_rpc_method_handler(
                     servicer.SetBackupTarget,
@@ -2045,7 +2045,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def AddDestination(request,
+    def AddReceiver(request,
             target,
             options=(),
             channel_credentials=None,
@@ -2058,9 +2058,9 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/AddDestination',
-            orch__proto_dot_control__pb2.AddDestinationRequest.SerializeToString,
-            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            '/orch.v1.Control/AddReceiver',
+            orch__proto_dot_control__pb2.AddReceiverRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ReceiversResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2072,7 +2072,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def ListDestinations(request,
+    def ListReceivers(request,
             target,
             options=(),
             channel_credentials=None,
@@ -2085,9 +2085,9 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/ListDestinations',
-            orch__proto_dot_control__pb2.ListDestinationsRequest.SerializeToString,
-            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            '/orch.v1.Control/ListReceivers',
+            orch__proto_dot_control__pb2.ListReceiversRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ReceiversResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2099,7 +2099,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def RemoveDestination(request,
+    def RemoveReceiver(request,
             target,
             options=(),
             channel_credentials=None,
@@ -2112,9 +2112,9 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/RemoveDestination',
-            orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
-            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            '/orch.v1.Control/RemoveReceiver',
+            orch__proto_dot_control__pb2.ReceiverRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ReceiversResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2126,7 +2126,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def TestDestinations(request,
+    def TestReceivers(request,
             target,
             options=(),
             channel_credentials=None,
@@ -2139,9 +2139,9 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/TestDestinations',
-            orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
-            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            '/orch.v1.Control/TestReceivers',
+            orch__proto_dot_control__pb2.ReceiverRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ReceiversResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -103,12 +103,12 @@ class ControlStub:
     RemoveDnsZone: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveDnsZoneRequest, _control_pb2.RemoveDnsZoneResponse]
     SetExternalAccount: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetExternalAccountRequest, _control_pb2.SetExternalAccountResponse]
     """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding."""
-    AddDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]
-    """Adds a destination for notifications. Adding a URL again changes nothing."""
-    ListDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]
-    RemoveDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
-    TestDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
-    """Sends a test message to one destination, or without a name to all, and returns the results."""
+    AddReceiver: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddReceiverRequest, _control_pb2.ReceiversResponse]
+    """Adds a receiver for notifications. Adding a URL again changes nothing."""
+    ListReceivers: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListReceiversRequest, _control_pb2.ReceiversResponse]
+    RemoveReceiver: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReceiverRequest, _control_pb2.ReceiversResponse]
+    TestReceivers: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReceiverRequest, _control_pb2.ReceiversResponse]
+    """Sends a test message to one receiver, or without a name to all, and returns the results."""
     SetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
     """Tests a target for backups from every ready node, and then stores it."""
     GetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
@@ -205,12 +205,12 @@ class ControlAsyncStub(ControlStub):
     RemoveDnsZone: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveDnsZoneRequest, _control_pb2.RemoveDnsZoneResponse]  # type: ignore[assignment]
     SetExternalAccount: _aio.UnaryUnaryMultiCallable[_control_pb2.SetExternalAccountRequest, _control_pb2.SetExternalAccountResponse]  # type: ignore[assignment]
     """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding."""
-    AddDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
-    """Adds a destination for notifications. Adding a URL again changes nothing."""
-    ListDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
-    RemoveDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
-    TestDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
-    """Sends a test message to one destination, or without a name to all, and returns the results."""
+    AddReceiver: _aio.UnaryUnaryMultiCallable[_control_pb2.AddReceiverRequest, _control_pb2.ReceiversResponse]  # type: ignore[assignment]
+    """Adds a receiver for notifications. Adding a URL again changes nothing."""
+    ListReceivers: _aio.UnaryUnaryMultiCallable[_control_pb2.ListReceiversRequest, _control_pb2.ReceiversResponse]  # type: ignore[assignment]
+    RemoveReceiver: _aio.UnaryUnaryMultiCallable[_control_pb2.ReceiverRequest, _control_pb2.ReceiversResponse]  # type: ignore[assignment]
+    TestReceivers: _aio.UnaryUnaryMultiCallable[_control_pb2.ReceiverRequest, _control_pb2.ReceiversResponse]  # type: ignore[assignment]
+    """Sends a test message to one receiver, or without a name to all, and returns the results."""
     SetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
     """Tests a target for backups from every ready node, and then stores it."""
     GetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
@@ -540,34 +540,34 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding."""
 
     @_abc_1.abstractmethod
-    def AddDestination(
+    def AddReceiver(
         self,
-        request: _control_pb2.AddDestinationRequest,
+        request: _control_pb2.AddReceiverRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]:
-        """Adds a destination for notifications. Adding a URL again changes nothing."""
+    ) -> _typing.Union[_control_pb2.ReceiversResponse, _abc.Awaitable[_control_pb2.ReceiversResponse]]:
+        """Adds a receiver for notifications. Adding a URL again changes nothing."""
 
     @_abc_1.abstractmethod
-    def ListDestinations(
+    def ListReceivers(
         self,
-        request: _control_pb2.ListDestinationsRequest,
+        request: _control_pb2.ListReceiversRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]: ...
+    ) -> _typing.Union[_control_pb2.ReceiversResponse, _abc.Awaitable[_control_pb2.ReceiversResponse]]: ...
 
     @_abc_1.abstractmethod
-    def RemoveDestination(
+    def RemoveReceiver(
         self,
-        request: _control_pb2.DestinationRequest,
+        request: _control_pb2.ReceiverRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]: ...
+    ) -> _typing.Union[_control_pb2.ReceiversResponse, _abc.Awaitable[_control_pb2.ReceiversResponse]]: ...
 
     @_abc_1.abstractmethod
-    def TestDestinations(
+    def TestReceivers(
         self,
-        request: _control_pb2.DestinationRequest,
+        request: _control_pb2.ReceiverRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]:
-        """Sends a test message to one destination, or without a name to all, and returns the results."""
+    ) -> _typing.Union[_control_pb2.ReceiversResponse, _abc.Awaitable[_control_pb2.ReceiversResponse]]:
+        """Sends a test message to one receiver, or without a name to all, and returns the results."""
 
     @_abc_1.abstractmethod
     def SetBackupTarget(

@@ -2842,7 +2842,7 @@ Global___VolumeLock: _TypeAlias = VolumeLock  # noqa: Y015
 class Notifications(_message.Message):
     """---- notifications ---------------------------------------------------------------------------------
 
-    Exists once, while there are destinations. No call but Backup returns it, because the URLs are secrets.
+    Exists once, while there are receivers. No call but Backup returns it, because the URLs are secrets.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2869,17 +2869,17 @@ class Notifications(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
-    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    RECEIVERS_FIELD_NUMBER: _builtins.int
     URLS_FIELD_NUMBER: _builtins.int
     RECORD_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
-    def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Destination]: ...
+    def receivers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Receiver]: ...
     @_builtins.property
     def urls(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the ID of the destination."""
+        """By the ID of the receiver."""
 
     @_builtins.property
     def record(self) -> Global___NotificationRecord: ...
@@ -2888,20 +2888,20 @@ class Notifications(_message.Message):
         *,
         id: _builtins.str = ...,
         meta: _types_pb2.Meta | None = ...,
-        destinations: _abc.Iterable[Global___Destination] | None = ...,
+        receivers: _abc.Iterable[Global___Receiver] | None = ...,
         urls: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         record: Global___NotificationRecord | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "id", b"id", "meta", b"meta", "record", b"record", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "receivers", b"receivers", "record", b"record", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Notifications: _TypeAlias = Notifications  # noqa: Y015
 
 @_typing.final
-class Destination(_message.Message):
+class Receiver(_message.Message):
     """Where notifications or heartbeats go."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2951,7 +2951,7 @@ class Destination(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Destination: _TypeAlias = Destination  # noqa: Y015
+Global___Receiver: _TypeAlias = Receiver  # noqa: Y015
 
 @_typing.final
 class Delivery(_message.Message):
@@ -3021,7 +3021,7 @@ class NotificationRecord(_message.Message):
 
     @_builtins.property
     def deliveries(self) -> _containers.MessageMap[_builtins.str, Global___Delivery]:
-        """By the ID of the destination."""
+        """By the ID of the receiver."""
 
     def __init__(
         self,
@@ -3049,7 +3049,7 @@ class Announcement(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_CONSEQUENCE_FIELD_NUMBER: _builtins.int
     IS_FLAPPING_FIELD_NUMBER: _builtins.int
-    DESTINATION_IDS_FIELD_NUMBER: _builtins.int
+    RECEIVER_IDS_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """ClusterProblem.key"""
@@ -3065,7 +3065,7 @@ class Announcement(_message.Message):
     summary: _builtins.str
     """The start of ClusterProblem.summary."""
     @_builtins.property
-    def destination_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def receiver_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Who was told."""
 
     def __init__(
@@ -3077,12 +3077,12 @@ class Announcement(_message.Message):
         at_unix_ms: _builtins.int = ...,
         is_consequence: _builtins.bool = ...,
         is_flapping: _builtins.bool = ...,
-        destination_ids: _abc.Iterable[_builtins.str] | None = ...,
+        receiver_ids: _abc.Iterable[_builtins.str] | None = ...,
         summary: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "destination_ids", b"destination_ids", "is_consequence", b"is_consequence", "is_flapping", b"is_flapping", "key", b"key", "severity", b"severity", "subject", b"subject", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "is_consequence", b"is_consequence", "is_flapping", b"is_flapping", "key", b"key", "receiver_ids", b"receiver_ids", "severity", b"severity", "subject", b"subject", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3096,15 +3096,15 @@ class Notification(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     TYPE_FIELD_NUMBER: _builtins.int
     CREATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
-    DESTINATION_IDS_FIELD_NUMBER: _builtins.int
+    RECEIVER_IDS_FIELD_NUMBER: _builtins.int
     title: _builtins.str
     body: _builtins.str
     type: _builtins.str
     """"failure", "warning", "success" or "info" """
     created_at_unix_ms: _builtins.int
     @_builtins.property
-    def destination_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The destinations that have not received it yet."""
+    def receiver_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The receivers that have not received it yet."""
 
     def __init__(
         self,
@@ -3113,11 +3113,11 @@ class Notification(_message.Message):
         body: _builtins.str = ...,
         type: _builtins.str = ...,
         created_at_unix_ms: _builtins.int = ...,
-        destination_ids: _abc.Iterable[_builtins.str] | None = ...,
+        receiver_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "created_at_unix_ms", b"created_at_unix_ms", "destination_ids", b"destination_ids", "title", b"title", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "created_at_unix_ms", b"created_at_unix_ms", "receiver_ids", b"receiver_ids", "title", b"title", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

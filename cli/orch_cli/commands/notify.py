@@ -12,29 +12,29 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
-from orch_proto.objects_pb2 import Destination
+from orch_proto.objects_pb2 import Receiver
 
 
-def _result(destination: Destination) -> str:
-    last = destination.last_delivery
+def _result(receiver: Receiver) -> str:
+    last = receiver.last_delivery
     parts = []
     if last.error:
         parts.append(f"failed: {last.error}")
     elif last.at_unix_ms:
         parts.append("ok")
-    if destination.queued:
-        parts.append(f"({destination.queued} queued)")
+    if receiver.queued:
+        parts.append(f"({receiver.queued} queued)")
     return " ".join(parts)
 
 
-def _receives(destination: Destination) -> str:
-    if destination.heartbeat:
+def _receives(receiver: Receiver) -> str:
+    if receiver.heartbeat:
         return "heartbeats"
-    messages = "critical messages" if destination.only_critical else "messages"
-    return f"{messages} about {', '.join(destination.stacks)}" if destination.stacks else messages
+    messages = "critical messages" if receiver.only_critical else "messages"
+    return f"{messages} about {', '.join(receiver.stacks)}" if receiver.stacks else messages
 
 
-_DESTINATIONS: Final = Listing[Destination](
+_RECEIVERS: Final = Listing[Receiver](
     columns=(
         Column("Name", "NAME", lambda each: each.name),
         Column("URL", "URL", lambda each: each.masked_url),
@@ -54,7 +54,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         help="a webhook's https:// URL, or one of Apprise such as mailtos://, slack:// or ntfys://; - reads it from "
         "standard input",
     )
-    parser.add_argument("--name", default="", help="name of the destination (default: its kind)")
+    parser.add_argument("--name", default="", help="name of the receiver (default: its kind)")
     parser.add_argument(
         "--stack", action="append", default=[], metavar="NAME", help="only the problems of a stack (repeatable)"
     )
@@ -89,13 +89,13 @@ async def _run_create(arguments: argparse.Namespace) -> int:
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        destinations = await cluster.notifications.list()
-    print_listing(_DESTINATIONS, _DESTINATIONS.rows(destinations), arguments)
+        receivers = await cluster.notifications.list()
+    print_listing(_RECEIVERS, _RECEIVERS.rows(receivers), arguments)
     return EXIT_OK
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", nargs="+", metavar="DESTINATION", help="name or URL")
+    parser.add_argument("names", nargs="+", metavar="RECEIVER", help="name or URL")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -108,7 +108,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 def _configure_test(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", nargs="?", default="", metavar="DESTINATION", help="name or URL (default: all)")
+    parser.add_argument("name", nargs="?", default="", metavar="RECEIVER", help="name or URL (default: all)")
 
 
 async def _run_test(arguments: argparse.Namespace) -> int:

@@ -16,7 +16,7 @@ from orch_manager.api.issuer_settings import list_zones, remove_zone, set_extern
 from orch_manager.api.listing import Lister
 from orch_manager.api.logins import list_logins, remove_login, set_login
 from orch_manager.api.node_calls import call_nodes
-from orch_manager.api.notification_destinations import DestinationApi
+from orch_manager.api.notification_receivers import ReceiverApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.rebalance import rebalance
 from orch_manager.api.stacks.membership import current_author
@@ -58,7 +58,7 @@ from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Denial
 
 _Context = Any
-_Destinations = control.DestinationsResponse
+_Receivers = control.ReceiversResponse
 _Target = backups_pb2.BackupTargetResponse
 
 
@@ -81,7 +81,7 @@ class ControlService(ControlServicer):
         audit: reads the audit log.
         events: reads the events.
         migration: moves the state to another datastore.
-        destinations: handles the destinations of notifications.
+        receivers: handles the receivers of notifications.
         traffic: the requests that nodes have reported.
         issuer: obtains the certificates of routes.
         autolock: changes the unlock key.
@@ -103,7 +103,7 @@ class ControlService(ControlServicer):
         audit: AuditReader,
         events: EventReader,
         migration: Migrator,
-        destinations: DestinationApi,
+        receivers: ReceiverApi,
         traffic: TrafficTable,
         issuer: Issuer,
         autolock: Autolock,
@@ -122,7 +122,7 @@ class ControlService(ControlServicer):
         self._audit = audit
         self._migration = migration
         self.events = events
-        self.destinations = destinations
+        self.receivers = receivers
         self._traffic = traffic
         self._issuer = issuer
         self._autolock = autolock
@@ -415,26 +415,26 @@ class ControlService(ControlServicer):
 
     # ---- notifications -------------------------------------------------------------------------------
 
-    async def AddDestination(self, request: control.AddDestinationRequest, context: _Context) -> _Destinations:
-        """Adds a destination."""
+    async def AddReceiver(self, request: control.AddReceiverRequest, context: _Context) -> _Receivers:
+        """Adds a receiver."""
         del context
-        return _Destinations(destinations=[await self.destinations.add(request)])
+        return _Receivers(receivers=[await self.receivers.add(request)])
 
-    async def ListDestinations(self, request: control.ListDestinationsRequest, context: _Context) -> _Destinations:
-        """Lists the destinations."""
+    async def ListReceivers(self, request: control.ListReceiversRequest, context: _Context) -> _Receivers:
+        """Lists the receivers."""
         del request
         await self._barrier(stale=is_stale(context))
-        return _Destinations(destinations=self.destinations.described())
+        return _Receivers(receivers=self.receivers.described())
 
-    async def RemoveDestination(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
-        """Removes a destination."""
+    async def RemoveReceiver(self, request: control.ReceiverRequest, context: _Context) -> _Receivers:
+        """Removes a receiver."""
         del context
-        return _Destinations(destinations=[await self.destinations.remove(request.name)])
+        return _Receivers(receivers=[await self.receivers.remove(request.name)])
 
-    async def TestDestinations(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
+    async def TestReceivers(self, request: control.ReceiverRequest, context: _Context) -> _Receivers:
         """Sends a test message."""
         await self._barrier(stale=is_stale(context))
-        return _Destinations(destinations=await self.destinations.test(request.name))
+        return _Receivers(receivers=await self.receivers.test(request.name))
 
     # ---- backups -------------------------------------------------------------------------------------
 

@@ -48,7 +48,7 @@ _WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
     objects.Volume: ("spec", "team"),
     VolumeCopy: ("state", "generation"),
     objects.HostCertificate: ("pem",),
-    objects.Notifications: ("destinations",),
+    objects.Notifications: ("receivers",),
     objects.IssuerKeys: ("meta",),
     objects.Login: ("meta",),
     BackupSettings: ("meta",),

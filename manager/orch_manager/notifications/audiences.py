@@ -1,7 +1,7 @@
-"""Decides what each destination hears. No I/O.
+"""Decides what each receiver hears. No I/O.
 
-Each destination has its own view of the problems and its own announcements. So it is notified of the end of exactly
-those problems that it was told about. What destinations have in common is stored once, with their IDs.
+Each receiver has its own view of the problems and its own announcements. So it is notified of the end of exactly
+those problems that it was told about. What receivers have in common is stored once, with their IDs.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import TypeVar
 from orch_manager.notifications.decisions import Timers, decide, root_key
 from orch_manager.notifications.messages import messages_for
 from orch_model.status.problem import ClusterProblem, Severity
-from orch_proto.objects_pb2 import Announcement, Cluster, Destination, Notification, NotificationRecord
+from orch_proto.objects_pb2 import Announcement, Cluster, Notification, NotificationRecord, Receiver
 
 _Addressed = TypeVar("_Addressed", Announcement, Notification)
 
 
 def decide_for_all(
-    destinations: Sequence[Destination],
+    receivers: Sequence[Receiver],
     record: NotificationRecord,
     timers: Mapping[str, Timers],
     problems: Sequence[ClusterProblem],
@@ -28,9 +28,9 @@ def decide_for_all(
     cluster: Cluster,
     now_ms: int,
 ) -> tuple[NotificationRecord, dict[str, Timers]]:
-    """Returns a record with the announcements and only the new messages, and the running timers by destination ID."""
+    """Returns a record with the announcements and only the new messages, and the running timers by receiver ID."""
     decisions = {}
-    for each in destinations:
+    for each in receivers:
         own = NotificationRecord(open=_sent_to(each, record.open), cleared=_sent_to(each, record.cleared))
         view = _view_of(each, problems, {announced.key for announced in own.open})
         decisions[each.id] = decide(own, timers.get(each.id, {}), view, now_ms, all_problems=problems)
@@ -44,15 +44,15 @@ def decide_for_all(
 
 
 def _view_of(
-    destination: Destination, problems: Sequence[ClusterProblem], announced: Collection[str]
+    receiver: Receiver, problems: Sequence[ClusterProblem], announced: Collection[str]
 ) -> list[ClusterProblem]:
-    """Returns the problems that a destination asks for. One that it knows stays, even if it becomes less severe."""
+    """Returns the problems that a receiver asks for. One that it knows stays, even if it becomes less severe."""
     present = {each.key: each for each in problems}
-    stacks = set(destination.stacks)
+    stacks = set(receiver.stacks)
     in_scope = present
     if stacks:
         in_scope = {key: _told_to_stacks(each) for key, each in present.items() if each.affected(stacks)}
-    least = Severity.CRITICAL if destination.only_critical else Severity.WARNING
+    least = Severity.CRITICAL if receiver.only_critical else Severity.WARNING
     wanted = {key: each for key, each in in_scope.items() if each.severity >= least or key in announced}
     # A stack's receivers are notified of its outage and its recovery, however long a cause outside it lasts.
     causes = {key for key, each in wanted.items() if not stacks or each.stack in stacks}
@@ -75,16 +75,16 @@ def _told_to_stacks(problem: ClusterProblem) -> ClusterProblem:
     return replace(problem, summary=impact.summary, cause=impact.cause, advice=impact.advice) if impact else problem
 
 
-def _sent_to(destination: Destination, announcements: Iterable[Announcement]) -> list[Announcement]:
-    return [each for each in announcements if destination.id in each.destination_ids]
+def _sent_to(receiver: Receiver, announcements: Iterable[Announcement]) -> list[Announcement]:
+    return [each for each in announcements if receiver.id in each.receiver_ids]
 
 
-def _merged(by_destination: Mapping[str, Sequence[_Addressed]]) -> list[_Addressed]:
-    """Returns each distinct item once, with the IDs of the destinations that have it."""
+def _merged(by_receiver: Mapping[str, Sequence[_Addressed]]) -> list[_Addressed]:
+    """Returns each distinct item once, with the IDs of the receivers that have it."""
     merged: dict[bytes, _Addressed] = {}
-    for destination_id, items in by_destination.items():
+    for receiver_id, items in by_receiver.items():
         for item in items:
             copy = deepcopy(item)
-            del copy.destination_ids[:]
-            merged.setdefault(copy.SerializeToString(), copy).destination_ids.append(destination_id)
+            del copy.receiver_ids[:]
+            merged.setdefault(copy.SerializeToString(), copy).receiver_ids.append(receiver_id)
     return list(merged.values())

@@ -58,7 +58,7 @@ def decide(
     *,
     all_problems: Sequence[ClusterProblem],
 ) -> Decision:
-    """Compares a destination's share of `all_problems`, worst first, with those that were announced to it."""
+    """Compares a receiver's share of `all_problems`, worst first, with those that were announced to it."""
     known = {each.key: each for each in record.open}
     problems = list(_detach_late_outages(problems, known, now_ms))
     present = {problem.key: problem for problem in problems}

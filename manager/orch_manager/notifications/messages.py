@@ -67,7 +67,7 @@ def sample_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
 
 
 def marked_as_restored(message: Notification) -> Notification:
-    """Returns a message that nobody takes for production's. A rehearsal has the same name and destinations."""
+    """Returns a message that nobody takes for production's. A rehearsal has the same name and receivers."""
     note = "This is from a restored cluster, which may be a rehearsal. The mark stays until: orch backup resume"
     return Notification(
         title=f"[restored copy] {message.title}",

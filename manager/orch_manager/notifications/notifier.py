@@ -23,7 +23,7 @@ from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, ClusterInfoResponse, EventsRequest
-from orch_proto.objects_pb2 import Cluster, Delivery, Destination, Notification, NotificationRecord, Notifications
+from orch_proto.objects_pb2 import Cluster, Delivery, Notification, NotificationRecord, Notifications, Receiver
 from orch_rpc.errors import Unavailable
 from orch_support import loggers
 from orch_support.cancellation import TaskGroup
@@ -68,27 +68,27 @@ class Notifier:
         return self._store.get(Notifications, NOTIFICATIONS_ID) or Notifications()
 
     async def run(self) -> None:
-        """Runs until cancelled. Without destinations, it only waits for one."""
+        """Runs until cancelled. Without receivers, it only waits for one."""
         with closing(self._store.signal(Notifications)) as signal:
             while True:
-                if self.stored().destinations and await self._is_current():
+                if self.stored().receivers and await self._is_current():
                     self.record = deepcopy(self.stored().record)
                     await self._serve()
                 else:
-                    await signal.wait(_PERIOD_S if self.stored().destinations else None)
+                    await signal.wait(_PERIOD_S if self.stored().receivers else None)
 
-    async def test(self, destination: Destination, author: str) -> None:
+    async def test(self, receiver: Receiver, author: str) -> None:
         """Sends a test message or a heartbeat now, and records the result."""
-        await self._attempt(destination, sample_message(self._store.all(Cluster)[0], author, self._clock.unix_ms()))
+        await self._attempt(receiver, sample_message(self._store.all(Cluster)[0], author, self._clock.unix_ms()))
 
     async def _serve(self) -> None:
-        """Returns when the last destination has been removed."""
+        """Returns when the last receiver has been removed."""
         self._timers = {}
         senders: dict[str, asyncio.Task[None]] = {}
         finder = ProblemFinder(self._store)
         seen_index, seen_s = -1, 0.0
         async with TaskGroup() as group:
-            while destinations := self.stored().destinations:
+            while receivers := self.stored().receivers:
                 now_s = self._clock.monotonic_s()
                 is_check_due = self._store.index != seen_index or self._timers or now_s - seen_s >= _IDLE_PERIOD_S
                 if is_check_due:
@@ -100,7 +100,7 @@ class Notifier:
                 self._prune()
                 await self._save()
                 senders = {key: task for key, task in senders.items() if not task.done()}
-                for each in destinations:
+                for each in receivers:
                     if each.id in senders:
                         continue
                     if each.heartbeat:
@@ -112,8 +112,8 @@ class Notifier:
                 task.cancel()
 
     async def _look(self, finder: ProblemFinder) -> None:
-        receivers = [each for each in self.stored().destinations if not each.heartbeat]
-        if not receivers:
+        for_messages = [each for each in self.stored().receivers if not each.heartbeat]
+        if not for_messages:
             self._timers = {}
             del self.record.open[:]
             return
@@ -124,7 +124,7 @@ class Notifier:
 
         def decide() -> tuple[NotificationRecord, dict[str, Timers]]:
             problems = finder.find(now_ms, info, events)
-            return decide_for_all(receivers, record, self._timers, problems, cluster=info.cluster, now_ms=now_ms)
+            return decide_for_all(for_messages, record, self._timers, problems, cluster=info.cluster, now_ms=now_ms)
 
         new, self._timers = await self._store.read_in_thread("", decide)
         for message in new.outbox:
@@ -145,66 +145,66 @@ class Notifier:
                 self._events = [event async for event in self._event_reader.events(request)]
         return self._events
 
-    def queued(self, destination: Destination) -> list[Notification]:
-        """Returns the messages that a destination has yet to receive, oldest first."""
-        return [message for message in self.record.outbox if destination.id in message.destination_ids]
+    def queued(self, receiver: Receiver) -> list[Notification]:
+        """Returns the messages that a receiver has yet to receive, oldest first."""
+        return [message for message in self.record.outbox if receiver.id in message.receiver_ids]
 
     def _prune(self) -> None:
-        """Drops the messages that are delivered, too old or too many, and the results of removed destinations."""
-        names = {each.id: each.name for each in self.stored().destinations}
+        """Drops the messages that are delivered, too old or too many, and the results of removed receivers."""
+        names = {each.id: each.name for each in self.stored().receivers}
         for key in self.record.deliveries.keys() - names.keys():
             del self.record.deliveries[key]
         outbox = self.record.outbox
         for index, message in reversed(list(enumerate(outbox))):
-            waiting = [names[key] for key in message.destination_ids if key in names]
+            waiting = [names[key] for key in message.receiver_ids if key in names]
             is_old = self._clock.unix_ms() - message.created_at_unix_ms > defaults.NOTIFY_RETRY_MS
             is_surplus = len(outbox) - index > defaults.NOTIFY_OUTBOX_MESSAGES
             if not waiting or is_old or is_surplus:
                 for name in waiting:
-                    _log.error("notify.dropped", destination=name, title=message.title)
+                    _log.error("notify.dropped", receiver=name, title=message.title)
                     self._metrics.notifications.labels(name, "dropped").inc()
                 del outbox[index]
 
-    async def _drain(self, destination: Destination) -> None:
-        """Delivers a destination's messages in order."""
+    async def _drain(self, receiver: Receiver) -> None:
+        """Delivers a receiver's messages in order."""
         delay_s = _FIRST_RETRY_S
-        while queued := self.queued(destination):
+        while queued := self.queued(receiver):
             await self._save()
-            if await self._is_current() and await self._attempt(destination, queued[0]):
-                # The record may have been replaced meanwhile, and other destinations may have got the message.
-                for message in self.queued(destination)[:1]:
+            if await self._is_current() and await self._attempt(receiver, queued[0]):
+                # The record may have been replaced meanwhile, and other receivers may have got the message.
+                for message in self.queued(receiver)[:1]:
                     if (message.created_at_unix_ms, message.title) == (queued[0].created_at_unix_ms, queued[0].title):
-                        message.destination_ids.remove(destination.id)
+                        message.receiver_ids.remove(receiver.id)
                 await self._save()
             else:
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, defaults.NOTIFY_RETRY_DELAY_MS / 1000)
 
-    async def _beat(self, destination: Destination) -> None:
+    async def _beat(self, receiver: Receiver) -> None:
         """Sends one heartbeat if the cluster works, and returns when the next one is due."""
         due_s = self._clock.monotonic_s() + defaults.NOTIFY_HEARTBEAT_MS / 1000 - _PERIOD_S
         works = await self._is_current() and self._store.datastore.status().problem is None
         if not works or self._may_be_rehearsal():  # its heartbeats would hide an outage of production
             await asyncio.sleep(_FIRST_RETRY_S)
             return
-        if not await self._attempt(destination, Notification()):
+        if not await self._attempt(receiver, Notification()):
             await asyncio.sleep(_FIRST_RETRY_S)
-            await self._attempt(destination, Notification())
+            await self._attempt(receiver, Notification())
         await asyncio.sleep(due_s - self._clock.monotonic_s())
 
-    async def _attempt(self, destination: Destination, message: Notification) -> bool:
-        if (url := self.stored().urls.get(destination.id)) is None:
+    async def _attempt(self, receiver: Receiver, message: Notification) -> bool:
+        if (url := self.stored().urls.get(receiver.id)) is None:
             return False
         if self._may_be_rehearsal():
             message = marked_as_restored(message)
-        error = await self.run_sender("heartbeat" if destination.heartbeat else "send", url, message)
-        self.record.deliveries[destination.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
+        error = await self.run_sender("heartbeat" if receiver.heartbeat else "send", url, message)
+        self.record.deliveries[receiver.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
         self.record = deepcopy(self.record)  # a message never frees the memory of its old values
-        self._metrics.notifications.labels(destination.name, "failed" if error else "ok").inc()
+        self._metrics.notifications.labels(receiver.name, "failed" if error else "ok").inc()
         if error:
-            _log.warning("notify.failed", destination=destination.name, reason=error)
-        elif not destination.heartbeat:
-            _log.info("notify.sent", destination=destination.name, title=message.title)
+            _log.warning("notify.failed", receiver=receiver.name, reason=error)
+        elif not receiver.heartbeat:
+            _log.info("notify.sent", receiver=receiver.name, title=message.title)
         return not error
 
     def _may_be_rehearsal(self) -> bool:

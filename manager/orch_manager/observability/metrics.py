@@ -59,7 +59,7 @@ class ManagerMetrics:
         self.notifications = CounterMetric(
             "orch_notifications_total",
             "Attempts to deliver a message or heartbeat.",
-            ["destination", "result"],
+            ["destination", "result"],  # "destination" is the receiver; dashboards use this label
             registry=self.registry,
         )
         self.orders = CounterMetric(

@@ -19,7 +19,7 @@ from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.listing import Lister
 from orch_manager.api.nodes import NodeRules
-from orch_manager.api.notification_destinations import DestinationApi
+from orch_manager.api.notification_receivers import ReceiverApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.service import ControlService
 from orch_manager.api.stacks.atomic import AtomicRollbacks
@@ -268,7 +268,7 @@ class Manager:
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
             events=events,
             migration=Migrator(self.store, self._migration, self.registry.leases),
-            destinations=DestinationApi(self.store, self.notifier, self._ids),
+            receivers=ReceiverApi(self.store, self.notifier, self._ids),
             traffic=self.registry.traffic,
             issuer=self.issuer,
             autolock=self._autolock,

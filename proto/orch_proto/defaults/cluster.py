@@ -314,7 +314,7 @@ NOTIFY_RETRY_DELAY_MS: Final = _group.add(
     "longest delay between retries", 120_000, "ms", "default", "the delay starts at 5 s and doubles"
 )
 NOTIFY_OUTBOX_MESSAGES: Final = _group.add("undelivered messages", 50, "count", "limit", "the oldest are dropped")
-NOTIFY_DESTINATIONS: Final = _group.add("destinations", 16, "count", "limit", "each needs a process to send")
+NOTIFY_RECEIVERS: Final = _group.add("receivers", 16, "count", "limit", "each needs a process to send")
 NOTIFY_HEARTBEAT_MS: Final = _group.add(
     "heartbeat URL", 60_000, "ms", "default", "the shortest period of most monitors"
 )

@@ -41,7 +41,7 @@ def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) ->
 
 
 @pytest.mark.slow
-def test_a_destination_that_is_down_delays_no_other_and_gets_its_messages_from_the_next_leader() -> None:
+def test_a_receiver_that_is_down_delays_no_other_and_gets_its_messages_from_the_next_leader() -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:
             outside.down.add(BAD)
@@ -66,9 +66,9 @@ def test_a_destination_that_is_down_delays_no_other_and_gets_its_messages_from_t
 def test_a_power_cut_reaches_only_the_stacks_that_it_hurts() -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:
-            api = outside.cluster.manager.control.destinations
-            await api.add(control.AddDestinationRequest(url=GOOD, stacks=["shop"]))
-            await api.add(control.AddDestinationRequest(url=BAD, stacks=["blog"]))
+            api = outside.cluster.manager.control.receivers
+            await api.add(control.AddReceiverRequest(url=GOOD, stacks=["shop"]))
+            await api.add(control.AddReceiverRequest(url=BAD, stacks=["blog"]))
             with pytest.raises(AlreadyExists):
                 await outside.add(GOOD)
             await outside.power(on=False, for_s=90)
@@ -132,7 +132,7 @@ def test_urls_are_masked_and_no_call_returns_them() -> None:
 
     async def scenario() -> None:
         async with outside_of_cluster() as outside:
-            api = outside.cluster.manager.control.destinations
+            api = outside.cluster.manager.control.receivers
             for url, masked in (*masks.items(), *masks.items()):
                 assert (await outside.add(url)).masked_url == masked
             assert [each.name for each in outside.listed()][:4] == ["webhook", "webhook-2", "webhook-3", "ntfy"]
@@ -153,8 +153,8 @@ def test_urls_are_masked_and_no_call_returns_them() -> None:
                 with pytest.raises((InvalidArgument, AlreadyExists, NotFound)) as caught:
                     await refused
                 said.append(str(caught.value))
-            said.append(str(method_named("Control/AddDestination").describe(control.AddDestinationRequest(url=GOOD))))
-            said.append(str(method_named("Control/RemoveDestination").describe(control.DestinationRequest(name=GOOD))))
+            said.append(str(method_named("Control/AddReceiver").describe(control.AddReceiverRequest(url=GOOD))))
+            said.append(str(method_named("Control/RemoveReceiver").describe(control.ReceiverRequest(name=GOOD))))
             assert "secret" not in "".join(said)
             kinds = {
                 event.kind async for event in outside.cluster.manager.control.events.events(control.EventsRequest())

@@ -41,11 +41,11 @@ def test_results_of_deliveries() -> None:
 
     async def scenario() -> None:
         async with outside_of_cluster() as outside:
-            destination, notifier = await outside.add(BAD), outside.cluster.manager.notifier
+            receiver, notifier = await outside.add(BAD), outside.cluster.manager.notifier
             notifier.run_sender = refuse
             pages = []
             for _ in range(600):
-                await notifier.test(destination, "ann")
+                await notifier.test(receiver, "ann")
                 pages.append(_resident_pages())
             assert outside.listed()[0].last_delivery.error
             assert (pages[-1] - pages[50]) * mmap.PAGESIZE < defaults.MIB

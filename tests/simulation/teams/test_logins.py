@@ -70,7 +70,7 @@ def thieves(reference: str) -> Iterator[ServiceSpec]:
 
 
 def test_no_request_can_name_an_internal_object() -> None:
-    """Not even an administrator mounts, keeps, relabels or lists a login, a destination's URL or a private key."""
+    """Not even an administrator mounts, keeps, relabels or lists a login, a receiver's URL or a private key."""
 
     async def scenario() -> None:
         async with with_logins() as cluster:

@@ -143,7 +143,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/SetDnsZone": {"name": "example.com", "provider": "cname"},
         "Control/SetExternalAccount": {"key_id": "shop", "hmac_key": "a" * 43},
         "Control/SetLogin": {"login": {"registry": "127.0.0.1:9", "username": "ann", "password": "pw"}},
-        "Control/AddDestination": {"url": "http://127.0.0.1:9/hook"},
+        "Control/AddReceiver": {"url": "http://127.0.0.1:9/hook"},
         "Control/CallNodes": {"call": {"volume_list": {}}},
         "Control/Logs": {"targets": ["shop_web"]},
         "Control/Exec": {"start": {"target": "shop_web", "call": {"command": ["true"]}}},

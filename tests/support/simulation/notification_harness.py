@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Destination, Notification
+from orch_proto.objects_pb2 import Notification, Receiver
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.node_harness import running_cluster
@@ -16,7 +16,7 @@ GOOD, BAD = "https://good.example/secret", "https://bad.example/secret"
 
 
 class Outside:
-    """The destinations of a cluster."""
+    """The receivers of a cluster."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
@@ -33,12 +33,12 @@ class Outside:
     def types(self, url: str = GOOD) -> list[str]:
         return [message.type for message in self.received[url]]
 
-    async def add(self, url: str, name: str = "", *, heartbeat: bool = False) -> Destination:
-        request = control.AddDestinationRequest(url=url, name=name, heartbeat=heartbeat)
-        return await self.cluster.manager.control.destinations.add(request)
+    async def add(self, url: str, name: str = "", *, heartbeat: bool = False) -> Receiver:
+        request = control.AddReceiverRequest(url=url, name=name, heartbeat=heartbeat)
+        return await self.cluster.manager.control.receivers.add(request)
 
-    def listed(self) -> list[Destination]:
-        return self.cluster.manager.control.destinations.described()
+    def listed(self) -> list[Receiver]:
+        return self.cluster.manager.control.receivers.described()
 
     async def power(self, *, on: bool, for_s: float) -> None:
         self.cluster.agents[0].connected = on

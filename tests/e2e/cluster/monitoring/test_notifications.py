@@ -38,7 +38,7 @@ volumes:
 @pytest.mark.guarantee("problems are reported")
 @pytest.mark.parametrize("role", ["worker", pytest.param("leader", marks=pytest.mark.slow)])
 def test_a_power_cut_and_the_return_are_exactly_two_messages(healthy_cluster: Playground, role: str) -> None:
-    """The node runs replicated and global tasks, and one with a volume. A destination that is down changes nothing."""
+    """The node runs replicated and global tasks, and one with a volume. A receiver that is down changes nothing."""
     cluster, leader = healthy_cluster, healthy_cluster.leader()
     victim, follower = leader if role == "leader" else 5, leader % 3 + 1
     name, host = cluster.node_layout(victim).hostname, str(cluster.layout.gateway)

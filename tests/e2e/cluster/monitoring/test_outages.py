@@ -44,7 +44,7 @@ def own_lab(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> It
 
 @pytest.fixture
 def hook(own_lab: Lab) -> Iterator[Receiver]:
-    """The cluster's only destination for notifications."""
+    """The cluster's only receiver for notifications."""
     with receiving(Http, str(own_lab.playground.layout.gateway)) as receiver:
         own_lab.playground.orch("notify", "create", f"http://{receiver.address}/")
         yield receiver

@@ -13,7 +13,7 @@ from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import repository_of
 from orch_model.status.problems import ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import Cluster, Destination, Notification, NotificationRecord, Service, Stack, Task
+from orch_proto.objects_pb2 import Cluster, Notification, NotificationRecord, Receiver, Service, Stack, Task
 from orch_proto.types_pb2 import (
     FAILURE_REASON_HOOK,
     FAILURE_REASON_UNHEALTHY,
@@ -36,8 +36,8 @@ REQUESTS = ClusterProblem("service/web/requests", Severity.CRITICAL, "service", 
 class Timeline:
     """Looks at the given problems every two seconds."""
 
-    def __init__(self, *others: Destination) -> None:
-        self.destinations = [Destination(id="all"), *others]
+    def __init__(self, *others: Receiver) -> None:
+        self.receivers = [Receiver(id="all"), *others]
         self.cluster = Cluster(id="c1")
         self.record = NotificationRecord()
         self.timers: dict[str, Timers] = {}
@@ -49,14 +49,14 @@ class Timeline:
         before = len(self.sent)
         for _ in range(seconds // 2):
             self.record, self.timers = decide_for_all(
-                self.destinations, self.record, self.timers, problems, cluster=self.cluster, now_ms=self.now_ms
+                self.receivers, self.record, self.timers, problems, cluster=self.cluster, now_ms=self.now_ms
             )
             self.sent += self.record.outbox
             self.now_ms += 2000
         return [message.title.removeprefix("[orch c1] ") for message in self.sent[before:]]
 
-    def types(self, destination: str) -> list[str]:
-        return [message.type for message in self.sent if destination in message.destination_ids]
+    def types(self, receiver: str) -> list[str]:
+        return [message.type for message in self.sent if receiver in message.receiver_ids]
 
 
 def test_a_problem_is_announced_once_it_has_lasted_and_cleared_once_it_has_stayed_away() -> None:
@@ -189,7 +189,7 @@ def test_a_disk_that_fills_up_is_one_story_and_does_not_recover_by_a_power_cut()
 
 
 def test_a_stack_hears_of_its_outage_and_its_recovery_whatever_the_node_does() -> None:
-    time = Timeline(Destination(id="shop", stacks=["shop"]), Destination(id="blog", stacks=["blog"]))
+    time = Timeline(Receiver(id="shop", stacks=["shop"]), Receiver(id="blog", stacks=["blog"]))
     bank = replace(DB, key="service/bank_db", name="bank_db", stack="bank", caused_by=DISK.key)
     time.lasts(100, DISK, bank)
     time.lasts(100, DISK, bank, replace(DB, stack="shop", caused_by=DISK.key))
@@ -201,8 +201,8 @@ def test_a_stack_hears_of_its_outage_and_its_recovery_whatever_the_node_does() -
 
 
 @pytest.mark.parametrize("cause", [(), (DISK,)])
-def test_an_escalation_reaches_a_destination_for_critical_problems(cause: tuple[ClusterProblem, ...]) -> None:
-    time, web = Timeline(Destination(id="pager", only_critical=True)), replace(WEB, caused_by=DISK.key)
+def test_an_escalation_reaches_a_receiver_for_critical_problems(cause: tuple[ClusterProblem, ...]) -> None:
+    time, web = Timeline(Receiver(id="pager", only_critical=True)), replace(WEB, caused_by=DISK.key)
     time.lasts(100, web, *cause)
     assert time.types("pager") == []
     time.lasts(42, replace(web, severity=Severity.CRITICAL), *cause)
@@ -213,11 +213,11 @@ def test_an_escalation_reaches_a_destination_for_critical_problems(cause: tuple[
 
 
 def test_a_recovery_goes_to_those_who_got_the_alarm() -> None:
-    time = Timeline(Destination(id="old"))
+    time = Timeline(Receiver(id="old"))
     time.lasts(100, NODE)
     for name in ("new", "late"):
         time.lasts(100, NODE)
-        time.destinations.append(Destination(id=name))
+        time.receivers.append(Receiver(id=name))
     time.lasts(100)
     assert time.types("all") == time.types("old") == time.types("new") == ["failure", "success"]
     assert time.types("late") == []
@@ -263,19 +263,19 @@ def test_the_output_of_health_checks_and_hooks_stays_in_the_cluster(reason: Fail
     assert "password" in str(find_problems(snapshot))
 
 
-def test_a_stacks_destination_hears_of_a_broken_backup_target() -> None:
+def test_a_stacks_receiver_hears_of_a_broken_backup_target() -> None:
     """That problem stands for the stack's own failed backups. Its details name the volumes of others."""
-    time = Timeline(Destination(id="shop", stacks=["shop"]))
+    time = Timeline(Receiver(id="shop", stacks=["shop"]))
     snapshot = Snapshot(0)
     failure = {"code": Cause.DENIED, "why": "bank", "advice": "bank"}
     snapshot.info.troubled_backups.add(id=repository_of("bank"), failure=failure)
     time.lasts(60, *find_problems(snapshot))
     time.lasts(100)
     assert time.types("shop") == ["warning", "success"]
-    assert not [each for each in time.sent if "shop" in each.destination_ids and "bank" in each.title + each.body]
+    assert not [each for each in time.sent if "shop" in each.receiver_ids and "bank" in each.title + each.body]
 
 
-def test_a_stacks_destination_hears_of_the_full_disk_of_its_volume() -> None:
+def test_a_stacks_receiver_hears_of_the_full_disk_of_its_volume() -> None:
     """Not of who fills it. Its outage still has messages of its own, and a power cut does not empty the disk."""
     snapshot = replace(healthy(replicas=1), stacks={"k": Stack(id="k", annotations={"name": "shop"})})
     snapshot.services["s"].stack_id = "k"
@@ -285,7 +285,7 @@ def test_a_stacks_destination_hears_of_the_full_disk_of_its_volume() -> None:
     )
     pressure.consumers.add(kind="volume", name="bank_data", amount=90)
     (disk,) = find_problems(snapshot)
-    time = Timeline(Destination(id="shop", stacks=["shop"]), Destination(id="blog", stacks=["blog"]))
+    time = Timeline(Receiver(id="shop", stacks=["shop"]), Receiver(id="blog", stacks=["blog"]))
     time.lasts(100, disk)
     time.lasts(100, replace(DB, stack="shop", caused_by=disk.key), disk)
     time.lasts(100, disk)
@@ -293,4 +293,4 @@ def test_a_stacks_destination_hears_of_the_full_disk_of_its_volume() -> None:
     assert (time.types("shop"), time.types("blog")) == (["warning", "failure", "success"], [])
     time.lasts(100)
     assert time.types("shop")[3:] == ["success"]
-    assert "bank" not in str([each for each in time.sent if "shop" in each.destination_ids])
+    assert "bank" not in str([each for each in time.sent if "shop" in each.receiver_ids])

@@ -1,4 +1,4 @@
-"""Serves the calls that add, list, remove and test the destinations of notifications. No error quotes a URL."""
+"""Serves the calls that add, list, remove and test the receivers of notifications. No error quotes a URL."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from orch_manager.notifications.notifier import NOTIFICATIONS_ID, Notifier
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.limits import STACK_NAME
-from orch_proto.control_pb2 import AddDestinationRequest
-from orch_proto.defaults import NOTIFY_DESTINATIONS
-from orch_proto.objects_pb2 import Destination, Notification, Notifications
+from orch_proto.control_pb2 import AddReceiverRequest
+from orch_proto.defaults import NOTIFY_RECEIVERS
+from orch_proto.objects_pb2 import Notification, Notifications, Receiver
 from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
@@ -25,28 +25,28 @@ _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9]{0,31})://[^\0-\x1f]*")
 _WEB: Final = ("http", "https")
 #: Other schemes may have a token or a secret topic in the place of the host.
 _SCHEMES_WITH_HOST: Final = (*_WEB, "json", "jsons", "form", "forms", "xml", "xmls", "mailto", "mailtos")
-_ADD: Final = "cannot add the destination"
+_ADD: Final = "cannot add the receiver"
 _URL_ADVICE: Final = (
     "use a webhook's https://HOST/PATH, mailtos://USER:PASSWORD@HOST?to=ADDRESS, ntfys://HOST/TOPIC or another URL of "
     "Apprise (https://appriseit.com/services/), in single quotes"
 )
 
 
-class DestinationApi:
-    """The handler for requests about destinations. It runs on the leader."""
+class ReceiverApi:
+    """The handler for requests about receivers. It runs on the leader."""
 
     def __init__(self, store: Store, notifier: Notifier, ids: IdSource) -> None:
         self._store = store
         self._notifier = notifier
         self._ids = ids
 
-    async def add(self, request: AddDestinationRequest) -> Destination:
+    async def add(self, request: AddReceiverRequest) -> Receiver:
         """Checks a URL without contacting it, and stores it.
 
         Raises:
             InvalidArgument: the URL, the name or a limit is not valid.
             AlreadyExists: the name is taken, or the URL was added in another way.
-            ResourceExhausted: there are too many destinations.
+            ResourceExhausted: there are too many receivers.
         """
         _check_options(request)
         url = request.url.strip()
@@ -59,7 +59,7 @@ class DestinationApi:
             kind = scheme
             if reason := await self._notifier.run_sender("check", url, Notification()):
                 raise InvalidArgument(_ADD, f"the URL cannot be used: {reason}", _URL_ADVICE)
-        new = Destination(
+        new = Receiver(
             id=self._ids.new(),
             masked_url=masked,
             heartbeat=request.heartbeat,
@@ -68,10 +68,10 @@ class DestinationApi:
             only_critical=request.only_critical,
         )
 
-        def write(transaction: Transaction) -> Destination:
+        def write(transaction: Transaction) -> Receiver:
             exists = transaction.get(Notifications, NOTIFICATIONS_ID) is not None
             edited = transaction.edit(Notifications, NOTIFICATIONS_ID) if exists else Notifications(id=NOTIFICATIONS_ID)
-            for each in edited.destinations:
+            for each in edited.receivers:
                 is_same_url = edited.urls[each.id] == url
                 is_repeat = is_same_url and request.name in ("", each.name) and _receives(new) == _receives(each)
                 if is_repeat:
@@ -79,12 +79,12 @@ class DestinationApi:
                 if is_same_url or each.name == request.name:
                     reason = f"{each.name} has the same {'URL' if is_same_url else 'name'}"
                     raise AlreadyExists(_ADD, reason, f"remove it first: orch notify rm {each.name}")
-            if len(edited.destinations) >= NOTIFY_DESTINATIONS:
-                raise ResourceExhausted(_ADD, f"the limit is {NOTIFY_DESTINATIONS}", "remove one with orch notify rm")
-            taken = {each.name for each in edited.destinations}
+            if len(edited.receivers) >= NOTIFY_RECEIVERS:
+                raise ResourceExhausted(_ADD, f"the limit is {NOTIFY_RECEIVERS}", "remove one with orch notify rm")
+            taken = {each.name for each in edited.receivers}
             names = itertools.chain([request.name or kind], (f"{kind}-{number}" for number in itertools.count(2)))
             new.name = next(name for name in names if name not in taken)
-            edited.destinations.append(new)
+            edited.receivers.append(new)
             edited.urls[new.id] = url
             if exists:
                 transaction.update(edited)
@@ -93,49 +93,49 @@ class DestinationApi:
             return new
 
         with translate_errors(_ADD):
-            return await self._store.update(write, reason="add destination")
+            return await self._store.update(write, reason="add receiver")
 
-    async def remove(self, name: str) -> Destination:
-        """Removes a destination, by its name or URL. Raises NotFound if there is none."""
-        what = "cannot remove the destination"
+    async def remove(self, name: str) -> Receiver:
+        """Removes a receiver, by its name or URL. Raises NotFound if there is none."""
+        what = "cannot remove the receiver"
 
-        def write(transaction: Transaction) -> Destination:
+        def write(transaction: Transaction) -> Receiver:
             stored = transaction.get(Notifications, NOTIFICATIONS_ID) or Notifications()
             found = _find(stored, name, what)
-            if len(stored.destinations) == 1:
+            if len(stored.receivers) == 1:
                 transaction.delete(Notifications, NOTIFICATIONS_ID)
             else:
                 edited = transaction.edit(Notifications, NOTIFICATIONS_ID)
-                edited.destinations.remove(found)
+                edited.receivers.remove(found)
                 del edited.urls[found.id]
                 transaction.update(edited)
             return found
 
         with translate_errors(what):
-            return await self._store.update(write, reason="remove destination")
+            return await self._store.update(write, reason="remove receiver")
 
-    async def test(self, name: str) -> list[Destination]:
-        """Tests one destination, or all if `name` is empty. Raises NotFound if there is none."""
+    async def test(self, name: str) -> list[Receiver]:
+        """Tests one receiver, or all if `name` is empty. Raises NotFound if there is none."""
         what = "cannot send a test message"
         stored = self._notifier.stored()
-        if not stored.destinations:
-            raise NotFound(what, "there is no destination", "add one with orch notify create URL")
-        destinations = [_find(stored, name, what)] if name else list(stored.destinations)
-        chosen = {each.id: each for each in destinations}
+        if not stored.receivers:
+            raise NotFound(what, "there is no receiver", "add one with orch notify create URL")
+        receivers = [_find(stored, name, what)] if name else list(stored.receivers)
+        chosen = {each.id: each for each in receivers}
         await asyncio.gather(*(self._notifier.test(each, current_author()) for each in chosen.values()))
         return [each for each in self.described() if each.id in chosen]
 
-    def described(self) -> list[Destination]:
-        """Returns the destinations with their last results."""
+    def described(self) -> list[Receiver]:
+        """Returns the receivers with their last results."""
         described = []
-        for each in self._notifier.stored().destinations:
+        for each in self._notifier.stored().receivers:
             last = self._notifier.record.deliveries.get(each.id)
-            described.append(Destination(last_delivery=last, queued=len(self._notifier.queued(each))))
+            described.append(Receiver(last_delivery=last, queued=len(self._notifier.queued(each))))
             described[-1].MergeFrom(each)
         return described
 
 
-def _check_options(request: AddDestinationRequest) -> None:
+def _check_options(request: AddReceiverRequest) -> None:
     if request.name and not _NAME.fullmatch(request.name):
         raise InvalidArgument(_ADD, "the name is not valid", "use letters, digits, '_', '.' and '-'")
     if request.heartbeat and (request.stacks or request.only_critical):
@@ -144,12 +144,12 @@ def _check_options(request: AddDestinationRequest) -> None:
         raise InvalidArgument(_ADD, "the name of a stack is not valid", "repeat --stack for each; see orch stack ls")
 
 
-def _receives(destination: Destination) -> tuple[bool, bool, list[str]]:
-    return destination.heartbeat, destination.only_critical, list(destination.stacks)
+def _receives(receiver: Receiver) -> tuple[bool, bool, list[str]]:
+    return receiver.heartbeat, receiver.only_critical, list(receiver.stacks)
 
 
-def _find(stored: Notifications, name: str, what: str) -> Destination:
-    for each in stored.destinations:
+def _find(stored: Notifications, name: str, what: str) -> Receiver:
+    for each in stored.receivers:
         if name in (each.name, stored.urls[each.id]):
             return each
     reason = f"none is named {name}" if _NAME.fullmatch(name) else "none has this name or URL"
