@@ -27,7 +27,7 @@ def _configure(parser: argparse.ArgumentParser, command: str) -> None:
     parser.add_argument(
         "--with-registry-auth", action="store_true", help="send the local docker login credentials to the nodes"
     )
-    parser.add_argument("--no-resolve-image", action="store_true", help="has no effect: the manager pins the image")
+    parser.add_argument("--no-resolve-image", action="store_true", help=argparse.SUPPRESS)
     add_spec_flags(parser, command)
 
 

@@ -62,65 +62,105 @@ def _restart_policy(text: str) -> dict[str, object]:
     return {"Name": name, "MaximumRetryCount": int(count or 0)}
 
 
-_OPTIONS: Final = (
-    _RunOption("-i --interactive", "OpenStdin", "", "send standard input to the container"),
-    _RunOption("-t --tty", "Tty", "", "allocate a pseudo-terminal"),
-    _RunOption("--rm", ".AutoRemove", "", "remove the container when it exits"),
-    _RunOption("-l --label", "Labels", "NAME=VALUE...", "set a label", split_pairs),
-    _RunOption("-v --volume", ".Binds", "[SOURCE:]TARGET[:ro]...", "mount a volume or a path of the node", _binds),
-    _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", partial(split_pairs, separator=":")),
-    _RunOption("-p --publish", ".PortBindings", "[PUBLISHED:]TARGET...", "publish a port on the node", _port_bindings),
-    _RunOption("-P --publish-all", ".PublishAllPorts", "", "publish each port that the image exposes on a free one"),
-    _RunOption("-u --user", "User", "USER[:GROUP]", "run as this user"),
-    _RunOption("-w --workdir", "WorkingDir", "DIR", "working directory in the container"),
-    _RunOption("--entrypoint", "Entrypoint", "PROGRAM", "replace the image's entrypoint"),
-    _RunOption("--hostname", "Hostname", "NAME", "the container's host name"),
-    _RunOption("--add-host", ".ExtraHosts", "NAME:ADDRESS...", "add an entry to /etc/hosts"),
-    _RunOption("--dns", ".Dns", "ADDRESS...", "use this DNS server"),
-    _RunOption("-m --memory", ".Memory", "SIZE", "memory limit, such as 256m", parse_size_bytes),
-    _RunOption("--cpus", ".NanoCpus", "NUMBER", "CPU limit, such as 0.5", parse_nano_cpus),
-    _RunOption("--gpus", ".DeviceRequests", "all|COUNT|device=ID", "GPUs that the container has to itself", _gpus),
-    _RunOption("--pids-limit", ".PidsLimit", "NUMBER", "process limit", int),
-    _RunOption("--shm-size", ".ShmSize", "SIZE", "size of /dev/shm", parse_size_bytes),
-    _RunOption(
-        "--restart", ".RestartPolicy", "POLICY", "no, on-failure[:N], always or unless-stopped", _restart_policy
+_CONTAINER: Final = "container"
+_DATA: Final = "environment, secrets and mounts"
+_NETWORK: Final = "ports and networks"
+#: The options under each heading of the help.
+_SECTIONS: Final = {
+    _CONTAINER: (
+        _RunOption("-i --interactive", "OpenStdin", "", "send standard input to the container"),
+        _RunOption("-t --tty", "Tty", "", "allocate a pseudo-terminal"),
+        _RunOption("--rm", ".AutoRemove", "", "remove the container when it exits"),
+        _RunOption("-l --label", "Labels", "NAME=VALUE...", "set a label", split_pairs),
+        _RunOption("-w --workdir", "WorkingDir", "DIR", "working directory in the container"),
+        _RunOption("--entrypoint", "Entrypoint", "PROGRAM", "replace the image's entrypoint"),
+        _RunOption("--init", ".Init", "", "run an init process that forwards signals"),
+        _RunOption(
+            "--restart",
+            ".RestartPolicy",
+            "POLICY",
+            "restart policy: no, on-failure[:N], always or unless-stopped",
+            _restart_policy,
+        ),
+        _RunOption("--stop-signal", "StopSignal", "SIGNAL", "the signal that stops the container"),
+        _RunOption("--stop-timeout", "StopTimeout", "SECONDS", "time between the stop signal and SIGKILL", int),
     ),
-    _RunOption("--stop-signal", "StopSignal", "SIGNAL", "the signal that stops the container"),
-    _RunOption("--stop-timeout", "StopTimeout", "SECONDS", "time between the stop signal and SIGKILL", int),
-    _RunOption("--log-driver", ".LogConfig.Type", "DRIVER", "json-file, local, journald or none"),
-    _RunOption("--log-opt", ".LogConfig.Config", "NAME=VALUE...", "max-size, max-file or tag", split_pairs),
-    _RunOption("--init", ".Init", "", "run an init process that forwards signals"),
-    _RunOption("--read-only", ".ReadonlyRootfs", "", "make the root file system read-only"),
-    _RunOption("--cap-add", ".CapAdd", "CAPABILITY...", "add a capability"),
-    _RunOption("--cap-drop", ".CapDrop", "CAPABILITY...", "drop a capability"),
-    _RunOption("--pid", ".PidMode", "host", "see the node's processes"),
-    _RunOption("--privileged", ".Privileged", "", "grant all privileges"),
-)
+    _DATA: (
+        _RunOption("-v --volume", ".Binds", "[SOURCE:]TARGET[:ro]...", "mount a volume or a path of the node", _binds),
+        _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", partial(split_pairs, separator=":")),
+    ),
+    _NETWORK: (
+        _RunOption(
+            "-p --publish", ".PortBindings", "[PUBLISHED:]TARGET...", "publish a port on the node", _port_bindings
+        ),
+        _RunOption(
+            "-P --publish-all",
+            ".PublishAllPorts",
+            "",
+            "publish each port that the image exposes on a free port of the node",
+        ),
+        _RunOption("--hostname", "Hostname", "NAME", "the container's host name"),
+        _RunOption("--add-host", ".ExtraHosts", "NAME:ADDRESS...", "add an entry to /etc/hosts"),
+        _RunOption("--dns", ".Dns", "ADDRESS...", "use this DNS server"),
+    ),
+    "resources": (
+        _RunOption("-m --memory", ".Memory", "SIZE", "memory limit, such as 256m", parse_size_bytes),
+        _RunOption("--cpus", ".NanoCpus", "NUMBER", "CPU limit, such as 0.5", parse_nano_cpus),
+        _RunOption("--gpus", ".DeviceRequests", "all|COUNT|device=ID", "GPUs that the container has to itself", _gpus),
+        _RunOption("--pids-limit", ".PidsLimit", "NUMBER", "process limit", int),
+        _RunOption("--shm-size", ".ShmSize", "SIZE", "size of /dev/shm", parse_size_bytes),
+    ),
+    "logging": (
+        _RunOption("--log-driver", ".LogConfig.Type", "DRIVER", "logging driver: json-file, local, journald or none"),
+        _RunOption(
+            "--log-opt",
+            ".LogConfig.Config",
+            "NAME=VALUE...",
+            "an option of the logging driver: max-size, max-file or tag",
+            split_pairs,
+        ),
+    ),
+    "security": (
+        _RunOption("-u --user", "User", "USER[:GROUP]", "run as this user"),
+        _RunOption("--read-only", ".ReadonlyRootfs", "", "make the root file system read-only"),
+        _RunOption("--cap-add", ".CapAdd", "CAPABILITY...", "add a capability"),
+        _RunOption("--cap-drop", ".CapDrop", "CAPABILITY...", "drop a capability"),
+        _RunOption("--pid", ".PidMode", "host", "share the node's PID namespace"),
+        _RunOption("--privileged", ".Privileged", "", "grant all privileges"),
+    ),
+}
+_OPTIONS: Final = tuple(option for options in _SECTIONS.values() for option in options)
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
     """Adds the arguments that `create_request` reads."""
+    parser.usage = "%(prog)s [OPTIONS] IMAGE [COMMAND ...]"
+    sections = {heading: parser.add_argument_group(heading) for heading in _SECTIONS}
     parser.add_argument("-d", "--detach", action="store_true", help="run in the background and print the ID")
-    parser.add_argument("--network", "--net", action="append", default=[], help="an attachable network, host or none")
-    parser.add_argument("--network-alias", action="append", metavar="NAME", help="add a DNS name")
-    repeatable = partial(parser.add_argument, action="append", default=[])
+    sections[_NETWORK].add_argument(
+        "--network", "--net", action="append", default=[], help="connect to an attachable network, or use host or none"
+    )
+    sections[_NETWORK].add_argument(
+        "--network-alias", action="append", metavar="NAME", help="add a DNS name for the container on its networks"
+    )
+    repeatable = partial(sections[_DATA].add_argument, action="append", default=[])
     repeatable("-e", "--env", metavar="NAME[=VALUE]", help="set an environment variable")
     repeatable("--env-file", metavar="FILE", help="read environment variables from a file; --env wins")
     repeatable(
         "--secret",
         metavar="NAME|source=NAME,target=PATH",
-        help="mount a secret; as a variable: NAME,type=env,target=VARIABLE",
+        help="mount a secret; NAME,type=env,target=VARIABLE passes it as an environment variable",
     )
     parser.add_argument(
         "--like", metavar="SERVICE", help="use a service's image, environment, secrets, networks and mounts; omit IMAGE"
     )
-    for option in _OPTIONS:
-        if option.metavar:
-            action = "append" if option.metavar.endswith("...") else "store"
-            metavar = option.metavar.rstrip(".")
-            parser.add_argument(*option.flags.split(), action=action, metavar=metavar, help=option.help)
-        else:
-            parser.add_argument(*option.flags.split(), action="store_true", help=option.help)
+    for heading, options in _SECTIONS.items():
+        for option in options:
+            kind: dict[str, Any] = {"action": "store_true"}
+            if option.metavar:
+                action = "append" if option.metavar.endswith("...") else "store"
+                kind = {"action": action, "metavar": option.metavar.rstrip(".")}
+            sections[heading].add_argument(*option.flags.split(), help=option.help, **kind)
     parser.add_argument("image", metavar="IMAGE", nargs="?", help="the image, which is pulled if no node has it")
     parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the command and its arguments")
 

@@ -14,7 +14,7 @@ from typing import Any
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.service_flags.extensions import EXTENSION_FLAGS, apply_extension_flag, remove_label
 from orch_cli.service_flags.secret_variables import add_variables, remove_variables
-from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
+from orch_cli.service_flags.table import CONTAINER, FLAGS, HEALTH_SECTION, SERVICE_SECTION, ServiceFlag
 from orch_cli.service_flags.values import JsonObject, capability, is_id_of, locate
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
@@ -40,19 +40,30 @@ def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[Se
 
 def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
     """Adds the arguments of ``create`` or ``update`` that describe the service."""
-    for flag in _flags_of(command, (*FLAGS, *EXTENSION_FLAGS)):
+    flags = list(_flags_of(command, (*FLAGS, *EXTENSION_FLAGS)))
+    sections = {
+        heading: parser.add_argument_group(heading) for heading in dict.fromkeys(flag.section for flag in flags)
+    }
+    for flag in flags:
         options: dict[str, Any] = {"action": "store_true"}
         if flag.type.metavar:
             options = {"action": "append" if flag.type.collection else "store", "metavar": flag.type.metavar}
-        parser.add_argument(*flag.names.split(), dest=flag.names, default=None, help=flag.help, **options)
-    parser.add_argument("--no-healthcheck", action="store_true", help="disable the health check, including the image's")
+        sections[flag.section].add_argument(
+            *flag.names.split(), dest=flag.names, default=None, help=flag.help, **options
+        )
+    sections[HEALTH_SECTION].add_argument(
+        "--no-healthcheck", action="store_true", help="disable the health check, including the image's"
+    )
     if command == "update":
         parser.add_argument("--force", action="store_true", help="replace the tasks even if nothing changes")
         return
-    parser.add_argument(
-        "--mode", choices=("replicated", "global", "replicated-job", "global-job"), default="replicated"
+    sections[SERVICE_SECTION].add_argument(
+        "--mode",
+        choices=("replicated", "global", "replicated-job", "global-job"),
+        default="replicated",
+        help="replicated (default) runs --replicas tasks, and global one on every node; jobs run to completion",
     )
-    parser.add_argument("image", metavar="IMAGE")
+    parser.add_argument("image", metavar="IMAGE", help="image to run")
     words = parser.add_argument(
         "command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the command and its arguments"
     )

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
-from orch_cli.service_flags.table import FlagType, ServiceFlag
+from orch_cli.service_flags.table import HEALTH_SECTION, NETWORK_SECTION, RESOURCES_SECTION, FlagType, ServiceFlag
 from orch_cli.service_flags.values import gpus
 from orch_model.devices import is_gpu
 from orch_model.ingress.one_line import parse_routes
@@ -17,13 +17,16 @@ from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_proto.types_pb2 import Route
 
+_SETTINGS_SECTION: Final = "settings of x-orch (an empty value removes one)"
 _ROUTES: Final = FlagType(SETTINGS["routes"].syntax.metavar, collection=list, removal_metavar="HOST[/PATH]")
 _ROUTE_KEYS: Final = ", ".join(f"{name}={option.syntax.metavar}" for name, option in ROUTE_OPTIONS.items())
 
 
 def _flag_of(setting: Setting) -> ServiceFlag:
     text = setting.help.replace("`", "").replace("%", "%%")  # argparse takes it as a format string
-    return ServiceFlag(" ".join(setting.flags), setting.name, FlagType(setting.syntax.metavar), f"{text} ('': unset)")
+    return ServiceFlag(
+        " ".join(setting.flags), setting.name, FlagType(setting.syntax.metavar), text, section=_SETTINGS_SECTION
+    )
 
 
 #: The path of each is its key in a stack file, without ``x-orch``.
@@ -32,12 +35,27 @@ EXTENSION_FLAGS: Final = (
         "--route",
         "routes",
         _ROUTES,
-        f"a host to serve over HTTPS; its keys are {_ROUTE_KEYS}; repeat allow or public for a list",
+        f"an HTTPS route to the service; its keys are {_ROUTE_KEYS}; repeat allow or public for a list",
+        section=NETWORK_SECTION,
     ),
     *(_flag_of(setting) for setting in SETTINGS.values() if isinstance(setting.syntax, Syntax)),
-    ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
-    ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),
-    ServiceFlag("--gpus", "gpus", FlagType("all|COUNT|device=ID"), "GPUs for each task (0: none)"),
+    ServiceFlag(
+        "--health-http",
+        "healthcheck",
+        FlagType("[PORT]/PATH", "http={}".format),
+        "check health with an HTTP request, or off",
+        section=HEALTH_SECTION,
+    ),
+    ServiceFlag(
+        "--health-tcp",
+        "healthcheck",
+        FlagType("PORT", "tcp={}".format),
+        "check health with a TCP connection, or off",
+        section=HEALTH_SECTION,
+    ),
+    ServiceFlag(
+        "--gpus", "gpus", FlagType("all|COUNT|device=ID"), "GPUs for each task (0: none)", section=RESOURCES_SECTION
+    ),
 )
 
 

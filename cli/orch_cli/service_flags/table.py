@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import SUPPRESS
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
@@ -11,6 +12,12 @@ from typing import Any, Final, NamedTuple
 from orch_cli.service_flags import values
 from orch_compose.syntax.short_forms import split_command
 from orch_support.units import parse_nano_cpus, parse_size_bytes
+
+#: The headings that `orch_cli.service_flags.extensions` also puts flags under.
+SERVICE_SECTION: Final = "service"
+NETWORK_SECTION: Final = "ports, routes and networks"
+HEALTH_SECTION: Final = "health check"
+RESOURCES_SECTION: Final = "resources"
 
 
 class FlagType(NamedTuple):
@@ -37,11 +44,18 @@ class ServiceFlag(NamedTuple):
     help: str
     #: The commands that have the flag under exactly these names.
     commands: tuple[str, ...] = ()
+    #: The heading that help lists the flag under.
+    section: str = ""
 
     @property
     def long_name(self) -> str:
         """The name with two hyphens."""
         return self.names.split()[-1]
+
+
+def in_section(heading: str, *flags: ServiceFlag) -> list[ServiceFlag]:
+    """Returns the flags with their `ServiceFlag.section` set."""
+    return [flag._replace(section=heading) for flag in flags]
 
 
 def _files(kind: str) -> FlagType:
@@ -156,93 +170,169 @@ def _rollout_flags(name: str, actions: str) -> tuple[ServiceFlag, ...]:
     path = f"{name.title()}Config"
     return (
         ServiceFlag(f"--{name}-delay", f"{path}.Delay", _TIME, "pause between batches of tasks"),
-        ServiceFlag(f"--{name}-failure-action", f"{path}.FailureAction", _TEXT, actions),
+        ServiceFlag(
+            f"--{name}-failure-action", f"{path}.FailureAction", _TEXT, f"what to do when a new task fails: {actions}"
+        ),
         ServiceFlag(
             f"--{name}-max-failure-ratio",
             f"{path}.MaxFailureRatio",
             FlagType("RATIO", float),
             "fraction of tasks that may fail",
         ),
-        ServiceFlag(f"--{name}-monitor", f"{path}.Monitor", _TIME, "how long a new task must stay up"),
-        ServiceFlag(f"--{name}-order", f"{path}.Order", _TEXT, "stop-first or start-first"),
-        ServiceFlag(f"--{name}-parallelism", f"{path}.Parallelism", _NUMBER, "tasks per batch (0: all)"),
+        ServiceFlag(
+            f"--{name}-monitor", f"{path}.Monitor", _TIME, "how long a new task must stay up to count as successful"
+        ),
+        ServiceFlag(
+            f"--{name}-order",
+            f"{path}.Order",
+            _TEXT,
+            "stop-first, or start-first to start each new task before the old one stops",
+        ),
+        ServiceFlag(
+            f"--{name}-parallelism", f"{path}.Parallelism", _NUMBER, "number of tasks to replace at a time (0: all)"
+        ),
     )
 
 
 #: Flags are applied in this order. `editing` moves ``Mode.Replicas`` to the field of the service's mode.
 FLAGS: Final = (
-    ServiceFlag("--name", "Name", _TEXT, "service name (default: a random one)", ("create",)),
-    ServiceFlag("--image", f"{CONTAINER}.Image", _TEXT, "image to run", ("update",)),
-    ServiceFlag("--args", f"{CONTAINER}.Args", _WORDS, "command and arguments", ("update",)),
-    ServiceFlag("--entrypoint", f"{CONTAINER}.Command", _WORDS, "replace the image's entrypoint"),
-    ServiceFlag("--replicas", "Mode.Replicas", _NUMBER, "number of tasks, or total completions for a job"),
-    ServiceFlag("-l --label", "Labels", _MAP, "a service label"),
-    ServiceFlag("--container-label", f"{CONTAINER}.Labels", _MAP, "a container label"),
-    ServiceFlag("--env-file", f"{CONTAINER}.Env", _ENV_FILE, "a file of environment variables", ("create",)),
-    ServiceFlag("-e --env", f"{CONTAINER}.Env", _ENV, "an environment variable"),
-    ServiceFlag(
-        "--secret", f"{CONTAINER}.Secrets", _files("Secret"), "a secret; as a variable: NAME,type=env,target=VARIABLE"
+    *in_section(
+        SERVICE_SECTION,
+        ServiceFlag("--name", "Name", _TEXT, "service name (default: a random one)", ("create",)),
+        ServiceFlag("--image", f"{CONTAINER}.Image", _TEXT, "image to run", ("update",)),
+        ServiceFlag("--args", f"{CONTAINER}.Args", _WORDS, "command and arguments", ("update",)),
+        ServiceFlag("--entrypoint", f"{CONTAINER}.Command", _WORDS, "replace the image's entrypoint"),
+        ServiceFlag("--replicas", "Mode.Replicas", _NUMBER, "number of tasks, or total completions for a job"),
+        ServiceFlag("-l --label", "Labels", _MAP, "a service label"),
+        ServiceFlag("--container-label", f"{CONTAINER}.Labels", _MAP, "a container label"),
     ),
-    ServiceFlag("--config", f"{CONTAINER}.Configs", _files("Config"), "a config"),
-    ServiceFlag("--mount", f"{CONTAINER}.Mounts", _MOUNTS, "a mount"),
-    ServiceFlag("-p --publish", "EndpointSpec.Ports", _PORTS, "a published port"),
-    ServiceFlag("--endpoint-mode", "EndpointSpec.Mode", _TEXT, "vip or dnsrr"),
-    ServiceFlag("--network", "TaskTemplate.Networks", _NETWORKS, "a network"),
-    ServiceFlag("--hostname", f"{CONTAINER}.Hostname", _TEXT, "host name of the containers"),
-    ServiceFlag("--domainname", f"{CONTAINER}.Domainname", _TEXT, "domain that follows the host name"),
-    ServiceFlag("--host", f"{CONTAINER}.Hosts", _HOSTS, "an entry in /etc/hosts"),
-    ServiceFlag("--dns", f"{CONTAINER}.DNSConfig.Nameservers", _LIST, "a DNS server"),
-    ServiceFlag("--dns-option", f"{CONTAINER}.DNSConfig.Options", _LIST, "a resolver option"),
-    ServiceFlag("--dns-search", f"{CONTAINER}.DNSConfig.Search", _LIST, "a DNS search domain"),
-    ServiceFlag("-u --user", f"{CONTAINER}.User", _TEXT, "run as USER or USER:GROUP"),
-    ServiceFlag("--group", f"{CONTAINER}.Groups", _LIST, "a supplementary group"),
-    ServiceFlag("-w --workdir", f"{CONTAINER}.Dir", _TEXT, "working directory"),
-    ServiceFlag("-t --tty", f"{CONTAINER}.TTY", _SWITCH, "allocate a pseudo-terminal"),
-    ServiceFlag("--init", f"{CONTAINER}.Init", _SWITCH, "run an init process that forwards signals"),
-    ServiceFlag("--read-only", f"{CONTAINER}.ReadOnly", _SWITCH, "make the root file system read-only"),
-    ServiceFlag("--cap-add", f"{CONTAINER}.CapabilityAdd", _CAPABILITIES, "a capability to grant", _BOTH),
-    ServiceFlag("--cap-drop", f"{CONTAINER}.CapabilityDrop", _CAPABILITIES, "a capability to drop", _BOTH),
-    ServiceFlag("--sysctl", f"{CONTAINER}.Sysctls", _MAP, "a kernel parameter"),
-    ServiceFlag("--ulimit", f"{CONTAINER}.Ulimits", _ULIMITS, "a process resource limit"),
-    ServiceFlag("--oom-score-adj", f"{CONTAINER}.OomScoreAdj", _NUMBER, "OOM killer preference, -1000 to 1000"),
-    ServiceFlag("--isolation", f"{CONTAINER}.Isolation", _TEXT, "only default is supported"),
-    ServiceFlag("--credential-spec", f"{CONTAINER}.Privileges.CredentialSpec", _CREDENTIALS, "refused: Windows only"),
-    ServiceFlag("--stop-signal", f"{CONTAINER}.StopSignal", _TEXT, "signal that stops a task"),
-    ServiceFlag(
-        "--stop-grace-period", f"{CONTAINER}.StopGracePeriod", _TIME, "time between the stop signal and SIGKILL"
+    *in_section(
+        "environment, secrets and mounts",
+        ServiceFlag("--env-file", f"{CONTAINER}.Env", _ENV_FILE, "a file of environment variables", ("create",)),
+        ServiceFlag("-e --env", f"{CONTAINER}.Env", _ENV, "an environment variable"),
+        ServiceFlag(
+            "--secret",
+            f"{CONTAINER}.Secrets",
+            _files("Secret"),
+            "a secret; NAME,type=env,target=VARIABLE passes it as an environment variable",
+        ),
+        ServiceFlag("--config", f"{CONTAINER}.Configs", _files("Config"), "a config file"),
+        ServiceFlag("--mount", f"{CONTAINER}.Mounts", _MOUNTS, "a volume, bind mount or tmpfs"),
     ),
-    ServiceFlag("--health-cmd", f"{_HEALTH}.Test", _SHELL, "shell command that checks a task's health"),
-    ServiceFlag("--health-interval", f"{_HEALTH}.Interval", _TIME, "time between checks"),
-    ServiceFlag("--health-timeout", f"{_HEALTH}.Timeout", _TIME, "timeout for each check"),
-    ServiceFlag("--health-retries", f"{_HEALTH}.Retries", _NUMBER, "failures in a row that make a task unhealthy"),
-    ServiceFlag(
-        "--health-start-period", f"{_HEALTH}.StartPeriod", _TIME, "start period during which failures do not count"
+    *in_section(
+        NETWORK_SECTION,
+        ServiceFlag("-p --publish", "EndpointSpec.Ports", _PORTS, "a published port"),
+        ServiceFlag(
+            "--endpoint-mode",
+            "EndpointSpec.Mode",
+            _TEXT,
+            "vip (one virtual IP for the service) or dnsrr (DNS round robin)",
+        ),
+        ServiceFlag("--network", "TaskTemplate.Networks", _NETWORKS, "a network attachment"),
+        ServiceFlag("--hostname", f"{CONTAINER}.Hostname", _TEXT, "host name of the containers"),
+        ServiceFlag("--domainname", f"{CONTAINER}.Domainname", _TEXT, "domain that follows the host name"),
+        ServiceFlag("--host", f"{CONTAINER}.Hosts", _HOSTS, "an entry in /etc/hosts"),
+        ServiceFlag("--dns", f"{CONTAINER}.DNSConfig.Nameservers", _LIST, "a DNS server"),
+        ServiceFlag("--dns-option", f"{CONTAINER}.DNSConfig.Options", _LIST, "a resolver option"),
+        ServiceFlag("--dns-search", f"{CONTAINER}.DNSConfig.Search", _LIST, "a DNS search domain"),
     ),
-    ServiceFlag(
-        "--health-start-interval", f"{_HEALTH}.StartInterval", _TIME, "time between checks during the start period"
+    *in_section(
+        "container",
+        ServiceFlag("-u --user", f"{CONTAINER}.User", _TEXT, "run as USER or USER:GROUP"),
+        ServiceFlag("--group", f"{CONTAINER}.Groups", _LIST, "a supplementary group"),
+        ServiceFlag("-w --workdir", f"{CONTAINER}.Dir", _TEXT, "working directory"),
+        ServiceFlag("-t --tty", f"{CONTAINER}.TTY", _SWITCH, "allocate a pseudo-terminal"),
+        ServiceFlag("--init", f"{CONTAINER}.Init", _SWITCH, "run an init process that forwards signals"),
+        ServiceFlag("--read-only", f"{CONTAINER}.ReadOnly", _SWITCH, "make the root file system read-only"),
+        ServiceFlag("--cap-add", f"{CONTAINER}.CapabilityAdd", _CAPABILITIES, "a capability to grant", _BOTH),
+        ServiceFlag("--cap-drop", f"{CONTAINER}.CapabilityDrop", _CAPABILITIES, "a capability to drop", _BOTH),
+        ServiceFlag("--sysctl", f"{CONTAINER}.Sysctls", _MAP, "a kernel parameter"),
+        ServiceFlag("--isolation", f"{CONTAINER}.Isolation", _TEXT, SUPPRESS),
+        ServiceFlag("--credential-spec", f"{CONTAINER}.Privileges.CredentialSpec", _CREDENTIALS, SUPPRESS),
+        ServiceFlag("--stop-signal", f"{CONTAINER}.StopSignal", _TEXT, "signal that stops a task"),
+        ServiceFlag(
+            "--stop-grace-period", f"{CONTAINER}.StopGracePeriod", _TIME, "time between the stop signal and SIGKILL"
+        ),
     ),
-    ServiceFlag("--limit-cpu", f"{_RESOURCES}.Limits.NanoCPUs", _CPUS, "CPU limit, such as 0.5"),
-    ServiceFlag("--limit-memory", f"{_RESOURCES}.Limits.MemoryBytes", _SIZE, "memory limit, such as 256m"),
-    ServiceFlag("--limit-pids", f"{_RESOURCES}.Limits.Pids", _NUMBER, "process limit"),
-    ServiceFlag("--memory-swap", f"{_RESOURCES}.SwapBytes", _SWAP, "swap on top of the memory limit (-1: unlimited)"),
-    ServiceFlag("--memory-swappiness", f"{_RESOURCES}.MemorySwappiness", _NUMBER, "has no effect"),
-    ServiceFlag("--reserve-cpu", f"{_RESOURCES}.Reservations.NanoCPUs", _CPUS, "CPUs to reserve"),
-    ServiceFlag("--reserve-memory", f"{_RESOURCES}.Reservations.MemoryBytes", _SIZE, "memory to reserve"),
-    ServiceFlag("--generic-resource", f"{_RESOURCES}.Reservations.GenericResources", _GENERIC, "a reserved resource"),
-    ServiceFlag("--constraint", f"{_PLACEMENT}.Constraints", _RULES, "a placement constraint"),
-    ServiceFlag("--placement-pref", f"{_PLACEMENT}.Preferences", _SPREAD, "a placement preference"),
-    ServiceFlag("--replicas-max-per-node", f"{_PLACEMENT}.MaxReplicas", _NUMBER, "task limit per node (0: none)"),
-    ServiceFlag("--restart-condition", f"{_RESTART}.Condition", _TEXT, "any, on-failure or none"),
-    ServiceFlag("--restart-delay", f"{_RESTART}.Delay", _TIME, "pause before a restart"),
-    ServiceFlag("--restart-max-attempts", f"{_RESTART}.MaxAttempts", _NUMBER, "restart limit (0: none)"),
-    ServiceFlag("--restart-window", f"{_RESTART}.Window", _TIME, "period in which restarts are counted"),
-    ServiceFlag(
-        "--log-driver",
-        "TaskTemplate.LogDriver",
-        FlagType("NAME", lambda name: {"Name": name}),
-        "json-file, local, journald or none",
+    *in_section(
+        HEALTH_SECTION,
+        ServiceFlag("--health-cmd", f"{_HEALTH}.Test", _SHELL, "shell command that checks a task's health"),
+        ServiceFlag("--health-interval", f"{_HEALTH}.Interval", _TIME, "time between checks"),
+        ServiceFlag("--health-timeout", f"{_HEALTH}.Timeout", _TIME, "timeout for each check"),
+        ServiceFlag("--health-retries", f"{_HEALTH}.Retries", _NUMBER, "failures in a row that make a task unhealthy"),
+        ServiceFlag(
+            "--health-start-period", f"{_HEALTH}.StartPeriod", _TIME, "start period during which failures do not count"
+        ),
+        ServiceFlag(
+            "--health-start-interval", f"{_HEALTH}.StartInterval", _TIME, "time between checks during the start period"
+        ),
     ),
-    ServiceFlag("--log-opt", "TaskTemplate.LogDriver.Options", _MAP, "max-size, max-file or tag", _BOTH),
-    *_rollout_flags("update", "pause, continue or rollback"),
-    *_rollout_flags("rollback", "pause or continue"),
+    *in_section(
+        RESOURCES_SECTION,
+        ServiceFlag("--limit-cpu", f"{_RESOURCES}.Limits.NanoCPUs", _CPUS, "CPU limit, such as 0.5"),
+        ServiceFlag("--limit-memory", f"{_RESOURCES}.Limits.MemoryBytes", _SIZE, "memory limit, such as 256m"),
+        ServiceFlag("--limit-pids", f"{_RESOURCES}.Limits.Pids", _NUMBER, "process limit"),
+        ServiceFlag(
+            "--memory-swap", f"{_RESOURCES}.SwapBytes", _SWAP, "swap on top of the memory limit (-1: unlimited)"
+        ),
+        ServiceFlag("--memory-swappiness", f"{_RESOURCES}.MemorySwappiness", _NUMBER, SUPPRESS),
+        ServiceFlag("--reserve-cpu", f"{_RESOURCES}.Reservations.NanoCPUs", _CPUS, "CPUs to reserve"),
+        ServiceFlag("--reserve-memory", f"{_RESOURCES}.Reservations.MemoryBytes", _SIZE, "memory to reserve"),
+        ServiceFlag(
+            "--generic-resource",
+            f"{_RESOURCES}.Reservations.GenericResources",
+            _GENERIC,
+            "a reservation of a generic resource",
+        ),
+        ServiceFlag("--ulimit", f"{CONTAINER}.Ulimits", _ULIMITS, "a process resource limit"),
+        ServiceFlag("--oom-score-adj", f"{CONTAINER}.OomScoreAdj", _NUMBER, "OOM killer preference, -1000 to 1000"),
+    ),
+    *in_section(
+        "placement",
+        ServiceFlag(
+            "--constraint", f"{_PLACEMENT}.Constraints", _RULES, "a placement constraint, such as node.role==worker"
+        ),
+        ServiceFlag("--placement-pref", f"{_PLACEMENT}.Preferences", _SPREAD, "a placement preference"),
+        ServiceFlag(
+            "--replicas-max-per-node",
+            f"{_PLACEMENT}.MaxReplicas",
+            _NUMBER,
+            "maximum number of tasks on one node (0: unlimited)",
+        ),
+    ),
+    *in_section(
+        "restart policy",
+        ServiceFlag(
+            "--restart-condition", f"{_RESTART}.Condition", _TEXT, "when to restart a task: any, on-failure or none"
+        ),
+        ServiceFlag("--restart-delay", f"{_RESTART}.Delay", _TIME, "pause before a restart"),
+        ServiceFlag(
+            "--restart-max-attempts", f"{_RESTART}.MaxAttempts", _NUMBER, "maximum number of restarts (0: unlimited)"
+        ),
+        ServiceFlag("--restart-window", f"{_RESTART}.Window", _TIME, "period in which restarts are counted"),
+    ),
+    *in_section(
+        "logging",
+        ServiceFlag(
+            "--log-driver",
+            "TaskTemplate.LogDriver",
+            FlagType("NAME", lambda name: {"Name": name}),
+            "logging driver: json-file, local, journald or none",
+        ),
+        ServiceFlag(
+            "--log-opt",
+            "TaskTemplate.LogDriver.Options",
+            _MAP,
+            "an option of the logging driver: max-size, max-file or tag",
+            _BOTH,
+        ),
+    ),
+    *in_section(
+        "rolling updates",
+        *_rollout_flags("update", "pause, continue or rollback"),
+    ),
+    *in_section(
+        "rollbacks",
+        *_rollout_flags("rollback", "pause or continue"),
+    ),
 )

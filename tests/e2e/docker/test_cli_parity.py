@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from orch_cli.command_table import GROUPS
-from orch_cli.dispatch import dispatch
+from orch_cli.dispatch import describe_commands, dispatch
 from orch_cli.errors import UsageError
 from orch_cli.substitutes import SUBSTITUTES
 from support.cluster.playground_driver import Playground, wait_for
@@ -58,12 +58,12 @@ def objects(api: ApiClient, playground: Playground) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("verb", ["create", "update"])
-def test_every_service_flag_exists(docker: DockerCli, verb: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The help lists every flag that docker's does."""
-    with pytest.raises(SystemExit):
-        dispatch(["service", verb, "--help"])
-    flag = re.compile(r" (--?[a-z][a-z-]*)")
-    assert set(flag.findall(docker("service", verb, "--help").stdout)) <= set(flag.findall(capsys.readouterr().out))
+def test_every_service_flag_exists(docker: DockerCli, verb: str) -> None:
+    """The command accepts every flag in docker's help. Its own help omits those that have no effect."""
+    _, commands = describe_commands(shortcuts=False)
+    [parser] = [parser for group, name, parser in commands if (group, name) == ("service", verb)]
+    docker_has = re.findall(r" (--?[a-z][a-z-]*)", docker("service", verb, "--help").stdout)
+    assert set(docker_has) <= parser._option_string_actions.keys()
 
 
 @pytest.mark.long
