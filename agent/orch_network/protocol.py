@@ -35,6 +35,8 @@ OP_PORTS_KEEP = "ports_keep"
 OP_PORT_PATCH = "port_patch"
 OP_PORT_REMOVE = "port_remove"
 OP_PORTS_TRY = "ports_try"
+#: The field of its response with the process that uses each port. Agents of other versions read it by this name.
+PORTS_USED_BY = "holders"
 OP_TARGETS_SET = "route_targets_set"
 OP_TARGETS_KEEP = "route_targets_keep"
 OP_SOURCES_RESERVE = "sources_reserve"

@@ -1805,9 +1805,9 @@ class PortProbe(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PORT_FIELD_NUMBER: _builtins.int
-    HOLDER_FIELD_NUMBER: _builtins.int
+    USED_BY_FIELD_NUMBER: _builtins.int
     LACKS_ADDRESS_FIELD_NUMBER: _builtins.int
-    holder: _builtins.str
+    used_by: _builtins.str
     """The process that uses the port, such as "nginx (pid 812)". Empty if the port is free."""
     lacks_address: _builtins.bool
     """The port's `host_ip` does not exist on this node."""
@@ -1817,12 +1817,12 @@ class PortProbe(_message.Message):
         self,
         *,
         port: _types_pb2.PortConfig | None = ...,
-        holder: _builtins.str = ...,
+        used_by: _builtins.str = ...,
         lacks_address: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["port", b"port"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "lacks_address", b"lacks_address", "port", b"port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacks_address", b"lacks_address", "port", b"port", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

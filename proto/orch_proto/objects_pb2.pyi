@@ -1502,7 +1502,7 @@ Global___HostAccessRules: _TypeAlias = HostAccessRules  # noqa: Y015
 
 @_typing.final
 class RouteOrPort(_message.Message):
-    """A route or published port that a service keeps for its previous revision, or holds together with another service."""
+    """A route or published port that a service keeps for its previous revision, or claims together with another service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

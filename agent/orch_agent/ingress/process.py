@@ -35,7 +35,8 @@ from orch_support import loggers
 from orch_support.state_files import replacing
 
 log = loggers.get("ingress")
-#: The pause after repeated failures to start, and the time for which the name of a port's holder is cached.
+#: The pause after repeated failures to start, and the time for which the name of the process that uses a port is
+#: cached.
 _PAUSE_S: Final = 60.0
 POLL_S: Final = 0.02
 
@@ -116,7 +117,7 @@ class HaproxyProcess:
         self.problem = ""
         self._haproxy: Installation | None = None
         #: The program that uses each port, and when it was looked up, which means reading all of /proc.
-        self._holders: dict[int, tuple[str, float]] = {}
+        self._used_by: dict[int, tuple[str, float]] = {}
         self._has_told_keeper_to_close = False
         self._silent_since_s: float | None = None
         self._failed_starts = 0
@@ -139,15 +140,15 @@ class HaproxyProcess:
             self._haproxy = None
             return str(error)
         for port in self._options.ports:
-            holder, found_at_s = self._holders.pop(port, ("", -_PAUSE_S))
+            used_by, found_at_s = self._used_by.pop(port, ("", -_PAUSE_S))
             if not self.is_enabled and not is_port_free(port):
                 if time.monotonic() - found_at_s >= _PAUSE_S:
                     # The name is empty for a published port, which the managers know about.
-                    holder = find_port_owner(("", "tcp", port)) if is_listened_on(port) else ""
+                    used_by = find_port_owner(("", "tcp", port)) if is_listened_on(port) else ""
                     found_at_s = time.monotonic()
-                self._holders[port] = holder, found_at_s
-                if holder:
-                    return f"port {port} is used by {holder}; stop it, or move it to another port"
+                self._used_by[port] = used_by, found_at_s
+                if used_by:
+                    return f"port {port} is used by {used_by}; stop it, or move it to another port"
         if time.monotonic() < self._no_start_until_s:
             return "HAProxy does not start; the log of orch's runtime says why"
         return ""

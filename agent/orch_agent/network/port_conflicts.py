@@ -56,8 +56,10 @@ async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> l
     ]
     response = await network.call(protocol.OP_PORTS_TRY, {"ports": keys}, retry=True)
     return [
-        calls.PortProbe(port=port, holder=holder, lacks_address=lacks)
-        for (port, _), holder, lacks in zip(candidates, response["holders"], response["lacks_address"], strict=True)
+        calls.PortProbe(port=port, used_by=used_by, lacks_address=lacks)
+        for (port, _), used_by, lacks in zip(
+            candidates, response[protocol.PORTS_USED_BY], response["lacks_address"], strict=True
+        )
     ]
 
 

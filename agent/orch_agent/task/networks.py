@@ -109,8 +109,8 @@ class TaskNetworks:
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
         for probe in probes:
-            if probe.holder and not probe.lacks_address:
-                reason = f"port {describe(probe.port)} on this node is in use by {probe.holder}"
+            if probe.used_by and not probe.lacks_address:
+                reason = f"port {describe(probe.port)} on this node is in use by {probe.used_by}"
                 raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
 
     def detach(self, task: objects.Task) -> None:

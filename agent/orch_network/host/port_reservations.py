@@ -58,17 +58,17 @@ class PortReservations:
                 return True
             # The port moved to a network with different families. The proxy may need the one that is released.
             self.release(key)
-        holder = ""
+        used_by = ""
         try:
             self._sockets[key] = bind_port(key, families)
         except OSError as failure:
             if _is_in_use(key, failure):
-                holder = self.conflicts.get(key) or find_port_owner(key)
-        if holder:
-            self.conflicts[key] = holder
+                used_by = self.conflicts.get(key) or find_port_owner(key)
+        if used_by:
+            self.conflicts[key] = used_by
         else:
             self.conflicts.pop(key, None)
-        return not holder
+        return not used_by
 
     def probe(self, key: PortKey) -> str:
         """Returns the process that uses a port, or "" if the port is free or already published."""

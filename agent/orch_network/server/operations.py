@@ -13,7 +13,16 @@ from orch_network.addresses import parse_address
 from orch_network.datapath.fence import lift_fence, set_fence
 from orch_network.fields import Id, PortNumber, Text, UserId, Value, Version
 from orch_network.host.port_reservations import lacks_address
-from orch_network.protocol import ForwardingMode, Network, Peer, PublishedPort, RouteTarget, Service, Task
+from orch_network.protocol import (
+    PORTS_USED_BY,
+    ForwardingMode,
+    Network,
+    Peer,
+    PublishedPort,
+    RouteTarget,
+    Service,
+    Task,
+)
 from orch_network.server.cluster_subnets import SubnetTexts
 from orch_network.server.controller import NetworkController
 from orch_network.server.reattach import reattach
@@ -225,8 +234,8 @@ class _PortsTry(Operation, frozen=True):
 
     def perform(self, controller: NetworkController) -> Result:
         keys = [port.checked() for port in self.ports]
-        holders = [controller.node.reservations.probe(key) for key in keys]
-        return Result({"holders": holders, "lacks_address": [lacks_address(port.host_ip) for port in self.ports]})
+        used_by = [controller.node.reservations.probe(key) for key in keys]
+        return Result({PORTS_USED_BY: used_by, "lacks_address": [lacks_address(port.host_ip) for port in self.ports]})
 
 
 # ---- the node --------------------------------------------------------------------------------------------------------

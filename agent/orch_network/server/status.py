@@ -54,8 +54,8 @@ def status(controller: NetworkController) -> dict[str, object]:
 
 def _warnings(controller: NetworkController) -> list[tuple[str, str]]:
     warnings = [
-        (f"port {number}/{protocol} is not published on this node", f"{holder} is using it")
-        for (_, protocol, number), holder in controller.node.reservations.conflicts.items()
+        (f"port {number}/{protocol} is not published on this node", f"{used_by} is using it")
+        for (_, protocol, number), used_by in controller.node.reservations.conflicts.items()
     ]
     for router in controller.routers.values():
         warnings += [

@@ -12,7 +12,7 @@ from orch._connection.notices import Notice
 from orch._convergence.wait import NotConvergedError, Outcome, Progress, last_progress
 from orch._objects import Objects, as_filters
 from orch._watched_copy import WatchedCopy
-from orch_model.ingress.routes_and_ports import held_ports
+from orch_model.ingress.routes_and_ports import claimed_ports
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.published_ports import ClusterPorts
 from orch_proto import defaults
@@ -42,7 +42,7 @@ async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> No
 async def wait_for_release(
     connection: Connection, specs: Sequence[ServiceSpec], timeout_s: float, stack: str = ""
 ) -> None:
-    """Waits for the removed services that hold a name or port of `specs` (docs/decisions/0040-stacks-from-labels.md).
+    """Waits for the removed services that have a name or port of `specs` (docs/decisions/0040-stacks-from-labels.md).
 
     It raises no error at the time limit: the manager then refuses the write, and names the service.
 
@@ -60,16 +60,16 @@ async def wait_for_release(
     for spec in specs:
         ports.add(spec.endpoint.ports, "wanted")
 
-    def is_holder(service: Service) -> bool:
-        held = held_ports(service)
-        return service.spec.annotations.name in names or any(map(ports.owner_of, held))
+    def is_in_the_way(service: Service) -> bool:
+        claimed = claimed_ports(service)
+        return service.spec.annotations.name in names or any(map(ports.owner_of, claimed))
 
-    if not any(map(is_holder, removed)):
+    if not any(map(is_in_the_way, removed)):
         return
     awaited = [
         ObjectChange(kind=OBJECT_KIND_SERVICE, id=service.id, name=service.spec.annotations.name)
         for service in removed
-        if is_holder(service) or (stack and service.spec.annotations.labels.get(NAMESPACE_LABEL) == stack)
+        if is_in_the_way(service) or (stack and service.spec.annotations.labels.get(NAMESPACE_LABEL) == stack)
     ]
     connection.on_notice(
         Notice("waiting for removed services to stop", ", ".join(sorted(each.name for each in awaited)))

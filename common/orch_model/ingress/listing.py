@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from orch_model.ingress.access_rules import assigned_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service
@@ -50,8 +50,8 @@ class ServiceRoute:
     @property
     def access_rules(self) -> AccessRules | None:
         """The access rules in force on the route's host. Another route or service may have declared them."""
-        held = self.service.protected_hosts.get(self.route.host)
-        return None if held is None else held.access_rules
+        protected = self.service.protected_hosts.get(self.route.host)
+        return None if protected is None else protected.access_rules
 
     @property
     def options(self) -> dict[str, list[str]]:
@@ -91,7 +91,7 @@ class ServiceRoute:
 
 def certificate_ids(service: Service) -> dict[str, str]:
     """Returns, for each host of a service, the ID of the secret that its routes name, or an empty string."""
-    routes = sorted(held_routes(service), key=lambda route: route.certificate_id)  # a route that names one wins
+    routes = sorted(claimed_routes(service), key=lambda route: route.certificate_id)  # a route that names one wins
     return {route.host: route.certificate_id for route in routes}
 
 

@@ -36,11 +36,11 @@ class LoginTargets:
     """Finds where logins lead, while no service changes. It reads the routes of each service only once.
 
     Args:
-        holders: returns the services that may have routes of a host.
+        claimants: returns the services that may have routes of a host.
     """
 
-    def __init__(self, holders: Callable[[str], Iterable[Service]]) -> None:
-        self._holders = holders
+    def __init__(self, claimants: Callable[[str], Iterable[Service]]) -> None:
+        self._claimants = claimants
         #: By service ID, host and path.
         self._routes: dict[str, dict[str, dict[str, Route]]] = {}
         #: By host and path.
@@ -71,7 +71,7 @@ class LoginTargets:
     def _services_of(self, host: str) -> dict[str, Service]:
         if host not in self._services:
             services = self._services[host] = {}
-            for service in self._holders(host):
+            for service in self._claimants(host):
                 for path in self._routes_of(service).get(host, ()):
                     services.setdefault(path, service)
         return self._services[host]

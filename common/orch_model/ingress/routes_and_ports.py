@@ -1,7 +1,7 @@
 """Reads the routes and published ports of a service. `orch_manager.releases.routes_and_ports` has the rules.
 
-A service *declares* those in its spec. It *holds* these and those that it keeps from before, and no other owner can
-take them. It *serves* those that it holds, unless they are pending because another service of its stack serves them.
+A service *declares* those in its spec. It *claims* these and those that it keeps from before, and no other owner can
+take them. It *serves* those that it claims, unless they are pending because another service of its stack serves them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def ports_among(routes_and_ports: Iterable[RouteOrPort]) -> list[PortConfig]:
     return [each.port for each in routes_and_ports if each.HasField("port")]
 
 
-def held_routes(service: Service) -> list[Route]:
+def claimed_routes(service: Service) -> list[Route]:
     """Returns the routes that a service declares or keeps."""
     declared = service.spec.endpoint.routes
     if not service.routes_and_ports:
@@ -43,9 +43,9 @@ def held_routes(service: Service) -> list[Route]:
     return [*declared, *(route for route in routes_among(service.routes_and_ports) if route_name(route) not in names)]
 
 
-def holds_route_to_tasks(service: Service) -> bool:
-    """Returns whether a service holds a route that is not a redirect."""
-    return any(not route.redirect for route in held_routes(service))
+def claims_route_to_tasks(service: Service) -> bool:
+    """Returns whether a service claims a route that is not a redirect."""
+    return any(not route.redirect for route in claimed_routes(service))
 
 
 def served_routes(service: Service) -> list[Route]:
@@ -53,16 +53,16 @@ def served_routes(service: Service) -> list[Route]:
     if service.pending_delete:
         return []
     elsewhere = set(map(route_name, routes_among(each for each in service.routes_and_ports if each.is_pending)))
-    return [route for route in held_routes(service) if route_name(route) not in elsewhere]
+    return [route for route in claimed_routes(service) if route_name(route) not in elsewhere]
 
 
-def held_ports(service: Service) -> list[PortConfig]:
+def claimed_ports(service: Service) -> list[PortConfig]:
     """Returns the ports that a service has, keeps or asks for. A port may occur more than once."""
     return [*service.endpoint.ports, *ports_among(service.routes_and_ports), *service.spec.endpoint.ports]
 
 
 def pending_ports(service: Service) -> list[PortConfig]:
-    """Returns the ports that a service holds, and that another one serves."""
+    """Returns the ports that a service claims, and that another one serves."""
     return ports_among(each for each in service.routes_and_ports if each.is_pending)
 
 

@@ -17,9 +17,9 @@ from orch_manager.store.access_rules import (
     AccessRulesByHost,
     access_rules_of,
     bound_access_rules,
+    claimants,
+    claimed_hosts,
     declaring_routes,
-    held_hosts,
-    holders,
     login_targets,
     present_access_rules,
     protected_below,
@@ -31,7 +31,7 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.access_rules import REBIND_ADVICE, login_host, may_decide_for, owner_key, owner_name, owner_team
 from orch_model.ingress.logins import LoginTargets, hides_sign_in, why_not_asked
 from orch_model.ingress.passwords import parse_passwords
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto import defaults
@@ -89,7 +89,7 @@ def admit_access_rules(
         if service.id in edited:
             edited[service.id].CopyFrom(service)
     touched = (*declaring, *edited.values(), *filter(None, originals.values()))
-    hosts = sorted({host for service in touched for host in held_hosts(service)})
+    hosts = sorted({host for service in touched for host in claimed_hosts(service)})
     if declarers:
         _check_wildcards(reader, after, hosts, what)
         _check_sizes(after, hosts, what)
@@ -196,7 +196,7 @@ def _check_sizes(after: StoreReader, hosts: Iterable[str], what: str) -> None:
             return _DIGEST_BYTES * len(parse_passwords((after.get(Secret, secret_id) or Secret()).spec.data))
         return 0
 
-    for service in {each.id: each for host in hosts for each in holders(after, host)}.values():
+    for service in {each.id: each for host in hosts for each in claimants(after, host)}.values():
         size = sum(
             each.ByteSize() + digest_bytes(each.access_rules.passwords_id) for each in service.protected_hosts.values()
         )
@@ -207,7 +207,7 @@ def _check_sizes(after: StoreReader, hosts: Iterable[str], what: str) -> None:
 
 
 def _paths(reader: StoreReader, host: str) -> set[str]:
-    return {route.path for each in holders(reader, host) for route in held_routes(each) if route.host == host}
+    return {route.path for each in claimants(reader, host) for route in claimed_routes(each) if route.host == host}
 
 
 def _wildcard_route_copies(reader: StoreReader, wildcard: str) -> int:
@@ -268,7 +268,7 @@ def _unusable_logins(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
         target = logins.find(stored.access_rules)
         if target is None or owner_key(target.service) != stored.login_owner:
             continue
-        protected = next(each for each in holders(after, host) if host in each.protected_hosts)
+        protected = next(each for each in claimants(after, host) if host in each.protected_hosts)
         if trouble := why_not_asked(host, protected, target):
             yield f"{host} admits nobody, because {': '.join(trouble)}"
         elif hides_sign_in(host, stored.access_rules, target.route):
@@ -281,7 +281,7 @@ def _shown(owner: str) -> str:
 
 def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
     """Warns where access rules cover more or less than their owner may think. Leaving routes do not count."""
-    services = {each.id: each for host in hosts for each in holders(after, host)}
+    services = {each.id: each for host in hosts for each in claimants(after, host)}
     # The hosts below a wildcard are in its stack.
     for stack_id in {each.stack_id for each in services.values() if each.stack_id and each.protected_hosts}:
         services |= {each.id: each for each in after.find(Service, stack_id=stack_id)}
@@ -300,7 +300,7 @@ def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
             yield f"{host} is open: it has a route of its own, so repeat the access rules of {wildcard_of(host)} there"
     yield from _wildcard_warnings(after, touched - routed)
     for service in staying:
-        if touched & held_hosts(service):
+        if touched & claimed_hosts(service):
             yield from _bypass_warnings(service)
 
 
@@ -309,7 +309,7 @@ def _wildcard_warnings(after: StoreReader, unrouted: Iterable[str]) -> Iterator[
     for host in sorted(unrouted):
         wildcard = wildcard_of(host)
         has_own_rules = access_rules_of(after, host) not in (None, access_rules_of(after, wildcard))
-        if has_own_rules and not all(map(is_leaving, holders(after, wildcard))):
+        if has_own_rules and not all(map(is_leaving, claimants(after, wildcard))):
             yield (
                 f"{host} keeps its access rules, because {wildcard} still serves it: "
                 f"to end that, add the route {host} with the access rules of the wildcard, if any, and then remove it"

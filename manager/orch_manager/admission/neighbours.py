@@ -16,7 +16,7 @@ from orch_model.access.permissions import directories_of
 from orch_model.access.privileges import paths_overlap
 from orch_model.access.risks import source_directory
 from orch_model.images.image_mounts import all_images
-from orch_model.ingress.routes_and_ports import held_ports, numbered_ports
+from orch_model.ingress.routes_and_ports import claimed_ports, numbered_ports
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import mention
@@ -30,8 +30,8 @@ from orch_rpc.errors import PermissionDenied
 def _port_count(spec: ServiceSpec, current: Service) -> int:
     """Counts the ports of a spec, and those that the service keeps beside them during the rollout."""
     declared = set(map(host_port_of, numbered_ports(current, spec.endpoint.ports)))
-    held = {host_port_of(port) for port in held_ports(current) if port.published_port}
-    return len(spec.endpoint.ports) + len(held - declared)
+    claimed = {host_port_of(port) for port in claimed_ports(current) if port.published_port}
+    return len(spec.endpoint.ports) + len(claimed - declared)
 
 
 def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSpec], what: str) -> None:
@@ -54,7 +54,7 @@ def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSp
     foreign = PortIndex()
     current = set()
     for service in reader.all(Service):
-        for port in held_ports(service):
+        for port in claimed_ports(service):
             if service.team == team:
                 current.add((name_of(service), host_port_of(port)))
             elif port.published_port:

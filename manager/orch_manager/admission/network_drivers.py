@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.routes_and_ports import held_ports
+from orch_model.ingress.routes_and_ports import claimed_ports
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_model.network.ingress import INGRESS_NAME
@@ -72,7 +72,7 @@ def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
     """
     taken = data_path_ports(port)
     for service in reader.all(Service):
-        for item in held_ports(service):
+        for item in claimed_ports(service):
             if item.protocol == PortProtocol.PORT_PROTOCOL_UDP and item.published_port in taken:
                 reason = f"{mention(service.spec)} is published at {item.published_port}/udp"
                 raise FailedPrecondition(what, reason, "choose another port, or change the published one")

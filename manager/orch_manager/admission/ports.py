@@ -10,7 +10,7 @@ from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container, taken_ports
 from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.ingress.routes_and_ports import held_routes, port_name, ports_among
+from orch_model.ingress.routes_and_ports import claimed_routes, port_name, ports_among
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
 from orch_model.services.modes import mention
@@ -26,7 +26,7 @@ from orch_support.text import first_few
 
 ROUTE_PORTS: Final = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
 #: A node chooses the text that describes a process.
-_HOLDER_LENGTH: Final = 64
+_PROCESS_LENGTH: Final = 64
 
 
 class PortCheck:
@@ -124,7 +124,7 @@ def is_route_port(port: PortConfig) -> bool:
 
 def has_routes(reader: StoreReader) -> bool:
     """Returns whether the proxy runs, or may not have stopped yet."""
-    return any(held_routes(service) for service in reader.all(Service))
+    return any(claimed_routes(service) for service in reader.all(Service))
 
 
 def _key(port: PortConfig) -> tuple[HostPort, bool]:
@@ -143,8 +143,8 @@ def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tupl
             continue
         current = next(iter(reader.find(Service, name=spec.annotations.name)), None)
         for port in new_ports(spec, current):
-            is_held_by_proxy = is_route_port(port) and has_routes(reader)
-            if not is_held_by_proxy:
+            is_used_by_proxy = is_route_port(port) and has_routes(reader)
+            if not is_used_by_proxy:
                 found.append((spec.annotations.name, port))
     return found
 
@@ -196,19 +196,19 @@ def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Itera
     A worker speaks only for itself. Otherwise a compromised one could refuse every port for the whole cluster.
     """
     probes = {answer.node_id: answer.result.ports_try.probes[number] for answer in answers}
-    if probes and all(probe.holder for probe in probes.values()):
+    if probes and all(probe.used_by for probe in probes.values()):
         return True
     # An address that no node has may arrive at any of them.
     concerned = {node_id: probe for node_id, probe in probes.items() if not probe.lacks_address} or probes
     managers = {node.id for node in needed_on if node.role == NODE_ROLE_MANAGER}
-    return any(probe.holder for node_id, probe in concerned.items() if node_id in managers)
+    return any(probe.used_by for node_id, probe in concerned.items() if node_id in managers)
 
 
 def describe_processes(answers: Sequence[NodeResponse], number: int) -> str:
     """Describes the processes that have a port, if any."""
-    holders = [
-        f"{probe.holder[:_HOLDER_LENGTH]} on node {answer.node_hostname}"
+    processes = [
+        f"{probe.used_by[:_PROCESS_LENGTH]} on node {answer.node_hostname}"
         for answer in answers
-        if (probe := answer.result.ports_try.probes[number]).holder
+        if (probe := answer.result.ports_try.probes[number]).used_by
     ]
-    return first_few(holders, 3)
+    return first_few(processes, 3)

@@ -111,7 +111,7 @@ def _node_warnings(nodes: Sequence[Node], route: str, what: str) -> list[str]:
 async def check_proxy_ports(
     reader: StoreReader, calls: NodeCallClient, specs: Iterable[ServiceSpec], what: str
 ) -> None:
-    """Refuses the first routes if a process holds port 80 or 443 on all ingress nodes or a manager among them.
+    """Refuses the first routes if a process uses port 80 or 443 on all ingress nodes or a manager among them.
 
     A worker also reports such a process in its description, so `check_route_nodes` warns about it.
     """
@@ -124,8 +124,8 @@ async def check_proxy_ports(
     answers = await try_ports(calls, nodes, ports)
     for number, port in enumerate(ROUTE_PORTS):
         if is_blocked(answers, number, needed_on=nodes):
-            holders = describe_processes(answers, number)
+            processes = describe_processes(answers, number)
             advice = "stop that process, or leave its node out: orch cluster update --ingress-constraint"
             raise FailedPrecondition(
-                what, f"routes need port {port}/tcp, which is taken by {holders}", advice, route=first
+                what, f"routes need port {port}/tcp, which is taken by {processes}", advice, route=first
             )

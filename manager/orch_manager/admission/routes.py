@@ -13,7 +13,7 @@ from orch_manager.state.dns_zones import lacks_zone, zone_advice
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.routes_and_ports import held_routes, routes_among
+from orch_model.ingress.routes_and_ports import claimed_routes, routes_among
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.effects import needs_new_tasks
@@ -195,7 +195,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
     if current is not None:
         # In a deploy, another service may restart this one, renew its pod or take over its routes.
         may_keep = request.stack or needs_new_tasks(current.spec, spec)
-        routes += held_routes(current) if may_keep else routes_among(current.routes_and_ports)
+        routes += claimed_routes(current) if may_keep else routes_among(current.routes_and_ports)
     host_rules = [(route.host, route.access_rules) for route in routes if route.HasField("access_rules")]
     if current is not None:
         host_rules += ((host, kept.access_rules) for host, kept in current.protected_hosts.items())

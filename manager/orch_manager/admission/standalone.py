@@ -92,8 +92,8 @@ def check_ports_on_node(reader: StoreReader, container: Service, what: str) -> N
             for port in host_ports(task.endpoint.ports):
                 taken.add(port, task.id)
     for port in ports:
-        if holder := reader.get(Task, next(taken.clashes(port), "")):
-            name = slot_name(holder) if is_visible(reader, holder) else "another stack"
+        if publisher := reader.get(Task, next(taken.clashes(port), "")):
+            name = slot_name(publisher) if is_visible(reader, publisher) else "another stack"
             _, _, number = port
             reason = f"port is already allocated: {name} has port {number} on this node"
             raise FailedPrecondition(what, reason, "stop it, or publish another port")

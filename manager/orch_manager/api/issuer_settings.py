@@ -16,7 +16,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import CHALLENGE_PREFIX, is_local_host, is_valid_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.control_pb2 import DnsZoneSummary, RemoveDnsZoneRequest, SetDnsZoneRequest, SetExternalAccountRequest
@@ -105,7 +105,9 @@ def list_zones(reader: StoreReader) -> list[DnsZoneSummary]:
 
 def _hosts_by_zone(reader: StoreReader) -> defaultdict[str, list[str]]:
     zones = issuer_keys(reader).dns_zones
-    routes = [route for service in reader.all(Service) if not service.pending_delete for route in held_routes(service)]
+    routes = [
+        route for service in reader.all(Service) if not service.pending_delete for route in claimed_routes(service)
+    ]
     hosts = defaultdict(list)
     for host in {route.host for route in routes} - {route.host for route in routes if route.certificate_id}:
         hosts[zone_of(challenge_name(host), zones)].append(host)

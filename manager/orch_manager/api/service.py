@@ -43,7 +43,7 @@ from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
 from orch_manager.teams.calls import list_teams, remove_team, set_team
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.services.modes import is_standalone
 from orch_proto import backups_pb2
 from orch_proto import control_pb2 as control
@@ -485,7 +485,7 @@ class ControlService(ControlServicer):
 
         def visible() -> list[Service]:
             services = [resolve(store, Service, request.service)] if request.service else store.all(Service)
-            measured = (service for service in services if held_routes(service) or service.id in reasons)
+            measured = (service for service in services if claimed_routes(service) or service.id in reasons)
             return [service for service in measured if is_visible(store, service)]
 
         found = await in_thread(store, visible)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.routes_and_ports import holds_route_to_tasks
+from orch_model.ingress.routes_and_ports import claims_route_to_tasks
 from orch_model.network.primary import primary_network
 from orch_proto.objects_pb2 import Network, Service
 
@@ -14,7 +14,7 @@ def takes_requests(service: Service | None) -> bool:
     """Returns whether a route leads to a service's tasks, or did a moment ago."""
     if service is None:
         return False
-    return bool(service.unrouted_at_unix_ms) or (not service.pending_delete and holds_route_to_tasks(service))
+    return bool(service.unrouted_at_unix_ms) or (not service.pending_delete and claims_route_to_tasks(service))
 
 
 def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:

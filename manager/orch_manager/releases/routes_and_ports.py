@@ -8,7 +8,7 @@ Between the revisions of one service, what only the previous one declares stays 
 
 Between the services of a stack, a deploy begins a move (`move_routes_and_ports`), and `RouteAndPortMover` completes it:
 
-- Several services can *hold* a route or port, by declaring or listing it. Exactly one serves it. For the others,
+- Several services can *claim* a route or port, by declaring or listing it. Exactly one serves it. For the others,
   it is *pending*.
 - The *new service*, which declares it, gets the traffic once all its tasks work. The traffic switches back to an
   *old service* if that rollout fails.
@@ -150,24 +150,24 @@ def _not_replaced(
 
 
 def restore_moving_targets(edited: Service, spec: ServiceSpec) -> None:
-    """Leads what an old service still holds to the ports of the revision that it has returned to, which is `spec`."""
+    """Leads what an old service still claims to the ports of the revision that it has returned to, which is `spec`."""
     restored = _declared(edited, spec)
     listed = _by_key(edited.routes_and_ports)
-    for key, held in listed.items():
-        if not held.is_moving or key not in restored:
+    for key, claimed in listed.items():
+        if not claimed.is_moving or key not in restored:
             continue
-        if held.route.port and restored[key].route.port:  # a redirect has no port
-            held.route.port = restored[key].route.port
-            held.route.protocol = restored[key].route.protocol
-        elif held.HasField("port"):
-            held.port.target_port = restored[key].port.target_port
+        if claimed.route.port and restored[key].route.port:  # a redirect has no port
+            claimed.route.port = restored[key].route.port
+            claimed.route.protocol = restored[key].route.protocol
+        elif claimed.HasField("port"):
+            claimed.port.target_port = restored[key].port.target_port
     _store(edited, listed)
 
 
 # ---- between the services of a stack -----------------------------------------------------------------
 
 
-class _Holder:
+class _Claimant:
     """A service while its routes and ports are assigned.
 
     `listed` and `old_service_id` are edited, and stored if they change.
@@ -208,8 +208,8 @@ class _Holder:
     def is_ready(self) -> bool:
         """Whether the latest revision can take all requests. A task without a health check may not listen yet."""
         service = self.service
-        is_held_back = is_waiting(service) or has_canary(service) or self._now_ms < self._not_before_ms
-        if self.is_failing or is_held_back or is_stopped(service):
+        is_blocked = is_waiting(service) or has_canary(service) or self._now_ms < self._not_before_ms
+        if self.is_failing or is_blocked or is_stopped(service):
             return False
         working = sum(
             task.status.health.state == HEALTH_STATE_HEALTHY or has_lasted(task, service, self._now_ms)
@@ -239,7 +239,7 @@ class _Holder:
         return (
             not self.service.pending_delete,  # its tasks will stay
             self.can_answer,  # requests would not fail
-            is_moving,  # it holds the route or port for this move
+            is_moving,  # it claims the route or port for this move
             has_worked,  # unlike a new service that never succeeded
             not self.is_pending(key),  # among equals, the route or port stays where it is
         )
@@ -277,8 +277,8 @@ class _Holder:
                     del self.listed[key]
 
 
-def _server(key: _Key, new_service: _Holder | None, old_services: Sequence[_Holder]) -> _Holder | None:
-    """Chooses the holder that serves a route or port."""
+def _server(key: _Key, new_service: _Claimant | None, old_services: Sequence[_Claimant]) -> _Claimant | None:
+    """Chooses the claimant that serves a route or port."""
     old_service = max(old_services, key=lambda each: each.rank(key), default=None)
     if old_service is None or new_service is None:
         return old_service or new_service
@@ -296,20 +296,20 @@ def _server(key: _Key, new_service: _Holder | None, old_services: Sequence[_Hold
     return new_service if traffic_has_switched and not must_switch_back else old_service
 
 
-def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
-    """Records in each holder of a route or port whether it is served, pending or given up.
+def _assign(key: _Key, claimants: Sequence[_Claimant]) -> None:
+    """Records in each claimant of a route or port whether it is served, pending or given up.
 
     See the example at the top.
     """
-    new_service = next((each for each in holders if key in each.declared and not each.is_leaving), None)
-    old_services = [each for each in holders if each is not new_service]
+    new_service = next((each for each in claimants if key in each.declared and not each.is_leaving), None)
+    old_services = [each for each in claimants if each is not new_service]
     server = _server(key, new_service, old_services)
     is_move_over = new_service is not None and new_service.has_succeeded
     for old_service in old_services:
         # An old service that is leaving still declares the route or port, and would serve it again without its record.
         if is_move_over and key not in old_service.declared:
             del old_service.listed[key]
-        elif len(holders) > 1 or key in old_service.listed:
+        elif len(claimants) > 1 or key in old_service.listed:
             entry = old_service.entry(key)
             entry.is_pending = old_service is not server
             entry.is_moving |= new_service is not None
@@ -317,7 +317,7 @@ def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
         _assign_new_service(key, new_service, server)
 
 
-def _assign_new_service(key: _Key, new_service: _Holder, server: _Holder | None) -> None:
+def _assign_new_service(key: _Key, new_service: _Claimant, server: _Claimant | None) -> None:
     """Marks a new service's route or port as pending while an old service serves it, and clears the mark afterwards."""
     if server is not None and server is not new_service:
         new_service.entry(key).is_pending = True
@@ -326,55 +326,57 @@ def _assign_new_service(key: _Key, new_service: _Holder, server: _Holder | None)
         new_service.listed.pop(key, None)  # to serve what it declares, it needs no record
 
 
-def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
-    """Gives each route or port to one of its holders. Returns copies of the services that change."""
-    groups: defaultdict[_Key, list[_Holder]] = defaultdict(list)
-    for holder in holders:
-        holder.drop_expired()
-        for key, each in (holder.declared | holder.listed).items():
+def _settled(claimants: Sequence[_Claimant], now_ms: int) -> list[Service]:
+    """Gives each route or port to one of its claimants. Returns copies of the services that change."""
+    groups: defaultdict[_Key, list[_Claimant]] = defaultdict(list)
+    for claimant in claimants:
+        claimant.drop_expired()
+        for key, each in (claimant.declared | claimant.listed).items():
             if _can_move(each):
-                groups[key].append(holder)
+                groups[key].append(claimant)
     for key, group in groups.items():
-        if not all(holder.service.pending_delete for holder in group):
+        if not all(claimant.service.pending_delete for claimant in group):
             _assign(key, group)
     changed = []
-    for holder in holders:
+    for claimant in claimants:
         if (
-            holder.listed != _by_key(holder.service.routes_and_ports)
-            or holder.old_service_id != holder.service.evaluation.old_service_id
+            claimant.listed != _by_key(claimant.service.routes_and_ports)
+            or claimant.old_service_id != claimant.service.evaluation.old_service_id
         ):
-            edited = copy_of(holder.service)
-            _store(edited, holder.listed)
-            edited.evaluation.old_service_id = holder.old_service_id
+            edited = copy_of(claimant.service)
+            _store(edited, claimant.listed)
+            edited.evaluation.old_service_id = claimant.old_service_id
             if not edited.pending_delete:
-                note_last_route(edited, holder.service, now_ms)
+                note_last_route(edited, claimant.service, now_ms)
             changed.append(edited)
     return changed
 
 
-def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int, leader_since_ms: int = 0) -> list[_Holder]:
+def _claimants(
+    reader: StoreReader, services: Iterable[Service], now_ms: int, leader_since_ms: int = 0
+) -> list[_Claimant]:
     return [
-        _Holder(reader, each, now_ms, leader_since_ms)
+        _Claimant(reader, each, now_ms, leader_since_ms)
         for each in sorted(services, key=lambda it: it.id)
         if not is_standalone(each)
     ]
 
 
-def _compare_with_removed(holders: Sequence[_Holder], before: Mapping[str, Service]) -> None:
+def _compare_with_removed(claimants: Sequence[_Claimant], before: Mapping[str, Service]) -> None:
     """Finds the old services that a deploy stops first.
 
     The new services get the routes at once, but their error rates are still compared.
     """
     old_service_ids: dict[_Key, str] = {}
-    for holder in holders:
-        old = before.get(holder.service.id, Service())
-        is_removed_now = holder.service.pending_delete and not old.pending_delete
+    for claimant in claimants:
+        old = before.get(claimant.service.id, Service())
+        is_removed_now = claimant.service.pending_delete and not old.pending_delete
         if is_removed_now and old.HasField("stable_revision"):
             old_service_ids.update(dict.fromkeys(_served(old), old.id))
-    for holder in holders:
-        for key in holder.declared:
-            if key in old_service_ids and not holder.is_leaving:
-                holder.compare_with(old_service_ids[key], key)
+    for claimant in claimants:
+        for key in claimant.declared:
+            if key in old_service_ids and not claimant.is_leaving:
+                claimant.compare_with(old_service_ids[key], key)
 
 
 def move_routes_and_ports(
@@ -383,17 +385,17 @@ def move_routes_and_ports(
     """Begins the moves of a deploy. Edits the services among `written`, and returns the others that must change."""
     before = {service.id: service for service in reader.find(Service, stack_id=stack_id)}
     edited = {item.id: item for item in written if isinstance(item, Service)}
-    holders = _holders(reader, (before | edited).values(), now_ms)
+    claimants = _claimants(reader, (before | edited).values(), now_ms)
     wanted: set[_Key] = set()
-    for holder in holders:
-        if not holder.is_leaving:
-            wanted.update(key for key, each in holder.declared.items() if _can_move(each))
-    for holder in holders:
-        holder.end_moves(wanted)
-        holder.begin_moves(wanted, before.get(holder.service.id, Service()))
-    _compare_with_removed(holders, before)
+    for claimant in claimants:
+        if not claimant.is_leaving:
+            wanted.update(key for key, each in claimant.declared.items() if _can_move(each))
+    for claimant in claimants:
+        claimant.end_moves(wanted)
+        claimant.begin_moves(wanted, before.get(claimant.service.id, Service()))
+    _compare_with_removed(claimants, before)
     others = []
-    for service in _settled(holders, now_ms):
+    for service in _settled(claimants, now_ms):
         if service.id in edited:
             edited[service.id].CopyFrom(service)
         else:
@@ -455,11 +457,11 @@ class RouteAndPortMover:
 
     def _settle(self, transaction: Transaction, group_id: str, services: Sequence[Service]) -> None:
         now_ms = transaction.now_unix_ms
-        holders = _holders(transaction, services, now_ms, leader_since_ms=now_ms - self._leader_for_ms())
-        for service in _settled(holders, now_ms):
+        claimants = _claimants(transaction, services, now_ms, leader_since_ms=now_ms - self._leader_for_ms())
+        for service in _settled(claimants, now_ms):
             transaction.stage(service)
         # A task without a health check becomes ready by lasting, which no change announces.
-        times_ms = [holder.lasts_at_ms for holder in holders if any(map(holder.is_pending, holder.listed))]
+        times_ms = [claimant.lasts_at_ms for claimant in claimants if any(map(claimant.is_pending, claimant.listed))]
         if times_ms:
             self._moving[group_id] = min((at_ms for at_ms in times_ms if at_ms > now_ms), default=None)
 

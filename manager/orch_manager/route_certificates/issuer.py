@@ -37,7 +37,7 @@ from orch_manager.store.watch import Resync, Watch
 from orch_model.access.teams import first_word
 from orch_model.cluster_settings import ACME_OFF
 from orch_model.ingress.listing import certificate_ids
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import is_local_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
@@ -115,7 +115,7 @@ class Issuer:
 
     async def retry(self, services: Iterable[Service]) -> bool:
         """Repeats the failed orders of services that a user has deployed. Returns whether there were any."""
-        routed = {route.host for service in services for route in held_routes(service)}
+        routed = {route.host for service in services for route in claimed_routes(service)}
         if hosts := [host for host in sorted(routed) if self._record(host).error]:
             with suppress(StoreError, ProposalError):  # the deploy has succeeded, and shows the old error
                 await self._write(hosts, lambda record, _keys, now_ms: decisions.retry(record, now_ms))
@@ -135,7 +135,7 @@ class Issuer:
             self._mark_service(service)
 
     def _mark_service(self, service: Service) -> None:
-        routed = {route.host for route in held_routes(service)}
+        routed = {route.host for route in claimed_routes(service)}
         reported = {status.host for status in service.certificates}
         self._mark(sorted(routed | reported))
 
@@ -392,18 +392,20 @@ def _certificate_id(services: Sequence[Service], host: str) -> str:
     declared = [
         route for service in services if not service.is_pending_removal for route in service.spec.endpoint.routes
     ]
-    held = [route for service in services for route in held_routes(service)]
-    return next((route.certificate_id for route in declared + held if route.host == host and route.certificate_id), "")
+    claimed = [route for service in services for route in claimed_routes(service)]
+    return next(
+        (route.certificate_id for route in declared + claimed if route.host == host and route.certificate_id), ""
+    )
 
 
 def _routing(service: StoreObject | None) -> object:
     """Returns what a service's certificates depend on, for comparisons."""
-    if not isinstance(service, Service) or not held_routes(service):
+    if not isinstance(service, Service) or not claimed_routes(service):
         return None
     return (
         service.pending_delete,
         service.is_pending_removal,
-        [(route.host, route.certificate_id) for route in held_routes(service)],
+        [(route.host, route.certificate_id) for route in claimed_routes(service)],
     )
 
 

@@ -10,7 +10,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.devices import claim
-from orch_model.ingress.routes_and_ports import held_ports, ports_among
+from orch_model.ingress.routes_and_ports import claimed_ports, ports_among
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -37,7 +37,7 @@ def is_stopped_container(reader: StoreReader, service: Service) -> bool:
 def taken_ports(
     reader: StoreReader, stack_id: str = "", wanted: Iterable[PortConfig] = (), replaced: Collection[str] = ()
 ) -> ClusterPorts:
-    """Returns the ports that services and started containers hold, with their IDs as the owners.
+    """Returns the ports that services and started containers claim, with their IDs as the owners.
 
     Args:
         reader: the cluster state.
@@ -48,7 +48,7 @@ def taken_ports(
     taken = ClusterPorts()
     movable = {host_port_of(port) for port in wanted if port.mode != PUBLISH_MODE_HOST}
     for service in reader.all(Service):
-        ports = [] if is_stopped_container(reader, service) else held_ports(service)
+        ports = [] if is_stopped_container(reader, service) else claimed_ports(service)
         is_in_stack = stack_id and service.stack_id == stack_id and not is_standalone(service)
         if is_in_stack and not service.pending_delete:
             free = movable & _ports_given_up(service, replaced)

@@ -6,7 +6,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import starts_with_team
 from orch_model.ingress.access_rules import with_wildcard_served_hosts
 from orch_model.ingress.route_secrets import route_secrets
-from orch_model.ingress.routes_and_ports import held_routes, routes_among
+from orch_model.ingress.routes_and_ports import claimed_routes, routes_among
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack
@@ -65,7 +65,7 @@ def used_ids(spec: ServiceSpec) -> set[str]:
 
 def access_rules_as_routes(service: Service) -> list[Route]:
     """Returns routes that would declare the access rules in force on a service's hosts."""
-    routes = with_wildcard_served_hosts(service, held_routes(service))
+    routes = with_wildcard_served_hosts(service, claimed_routes(service))
     hosts = sorted({route.host for route in routes if route.host in service.protected_hosts})
     return [Route(host=host, access_rules=service.protected_hosts[host].access_rules) for host in hosts]
 

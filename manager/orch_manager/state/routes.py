@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.nodes import is_ingress_node
-from orch_model.ingress.routes_and_ports import holds_route_to_tasks, routes_among
+from orch_model.ingress.routes_and_ports import claims_route_to_tasks, routes_among
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
 from orch_model.services.modes import routes_to_tasks
 from orch_proto.objects_pb2 import Node, Service, Stack
@@ -29,7 +29,7 @@ class Claim(NamedTuple):
     owner: Owner
     service: str
     route: Route
-    #: The service only holds it until a release has ended. Another service of the same owner may take it over.
+    #: The service only keeps it until a release has ended. Another service of the same owner may take it over.
     is_leaving: bool = False
 
 
@@ -93,7 +93,7 @@ class Claims:
         if claim.route.certificate_id:
             self.certificates[host] = claim
 
-    def holder(self, host: str) -> Claim | None:
+    def claim_on(self, host: str) -> Claim | None:
         """Returns one of the claims to exactly this host."""
         return next(iter(self.hosts.get(host, {}).values()), self._leaving.get(host))
 
@@ -104,7 +104,7 @@ class Claims:
         if is_wildcard(host):
             overlapping = self._below.get(host, {}).values()
         else:
-            overlapping = (self.holder(host), self.holder(wildcard_of(host)))
+            overlapping = (self.claim_on(host), self.claim_on(wildcard_of(host)))
         for other in overlapping:
             if other is not None and other.owner != claim.owner:
                 return other
@@ -148,7 +148,7 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
 
 def note_last_route(edited: Service, service: Service, now_ms: int) -> None:
     """Lets the requests in flight finish if the change from `service` takes its last route, or prunes it."""
-    if holds_route_to_tasks(service) and (edited.pending_delete or not routes_to_tasks(edited.spec)):
+    if claims_route_to_tasks(service) and (edited.pending_delete or not routes_to_tasks(edited.spec)):
         edited.unrouted_at_unix_ms = now_ms
 
 

@@ -15,7 +15,7 @@ from orch_manager.state.route_results import HostAndPath, ResultTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.access_rules import with_wildcard_served_hosts
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.services.releases import compared_revisions, has_new_revision
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
@@ -214,5 +214,5 @@ def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: lis
 
 
 def _routes_of(service: Service | None) -> set[HostAndPath]:
-    routes = () if service is None else with_wildcard_served_hosts(service, held_routes(service))
+    routes = () if service is None else with_wildcard_served_hosts(service, claimed_routes(service))
     return {(route.host, route.path) for route in routes if not route.redirect}

@@ -1,4 +1,4 @@
-"""Keeps `Service.protected_hosts` the same in all services that hold a host. See docs/decisions/0103-access-rules.md.
+"""Keeps `Service.protected_hosts` the same in all services that claim a host. See docs/decisions/0103-access-rules.md.
 
 The store ends every transaction with `settle_access_rules`. A host then has the first of these that exists:
 
@@ -24,7 +24,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.access_rules import may_decide_for, owner_key
 from orch_model.ingress.logins import LoginTargets
-from orch_model.ingress.routes_and_ports import held_routes, served_routes
+from orch_model.ingress.routes_and_ports import claimed_routes, served_routes
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostAccessRules, Service
@@ -34,22 +34,22 @@ from orch_proto.types_pb2 import AccessRules, Route
 AccessRulesByHost = Mapping[str, HostAccessRules | None]
 
 
-def held_hosts(service: Service) -> set[str]:
+def claimed_hosts(service: Service) -> set[str]:
     """Returns the hosts of a service. One that is being removed has none: another owner may have them already."""
     return set() if service.pending_delete else _routed_hosts(service).union(service.wildcard_served_hosts)
 
 
 def _routed_hosts(service: Service) -> set[str]:
-    return {route.host for route in held_routes(service)}
+    return {route.host for route in claimed_routes(service)}
 
 
-def holders(reader: StoreReader, host: str) -> list[Service]:
-    """Returns the services that hold a route of a host, or serve it through a wildcard route."""
+def claimants(reader: StoreReader, host: str) -> list[Service]:
+    """Returns the services that claim a route of a host, or serve it through a wildcard route."""
     through_wildcard = reader.find(Service, wildcard_served=host)
-    return list({service.id: service for service in (*_route_holders(reader, host), *through_wildcard)}.values())
+    return list({service.id: service for service in (*_route_claimants(reader, host), *through_wildcard)}.values())
 
 
-def _route_holders(reader: StoreReader, host: str) -> list[Service]:
+def _route_claimants(reader: StoreReader, host: str) -> list[Service]:
     return [service for service in reader.find(Service, host=host) if not service.pending_delete]
 
 
@@ -60,8 +60,8 @@ def protected_below(reader: StoreReader, wildcard: str) -> set[str]:
 
 
 def access_rules_of(reader: StoreReader, host: str) -> HostAccessRules | None:
-    """Returns the access rules that the holders of a host have for it."""
-    return _access_rules_among(holders(reader, host), host)
+    """Returns the access rules that the claimants of a host have for it."""
+    return _access_rules_among(claimants(reader, host), host)
 
 
 def _access_rules_among(services: Iterable[Service], host: str) -> HostAccessRules | None:
@@ -73,7 +73,7 @@ def present_access_rules(reader: StoreReader, host: str, heirs: Sequence[Service
     ids = {key for service in heirs for key in (service.id, service.stack_id) if key}
     names = (host, wildcard_of(host))
     for name in names:
-        if own := [each for each in holders(reader, name) if ids & {each.id, each.stack_id}]:
+        if own := [each for each in claimants(reader, name) if ids & {each.id, each.stack_id}]:
             return _access_rules_among(own, name)
     remembered = (last_access_rules(reader, heir, name) for name in names for heir in heirs[:1])
     return next(filter(None, remembered), None)
@@ -88,7 +88,7 @@ def declaring_routes(service: Service) -> dict[str, Route]:
 
 def login_targets(reader: StoreReader) -> LoginTargets:
     """Returns where logins lead, until the state changes."""
-    return LoginTargets(lambda host: holders(reader, host))
+    return LoginTargets(lambda host: claimants(reader, host))
 
 
 def bound_access_rules(
@@ -145,10 +145,10 @@ def with_settled_access_rules(
         hosts.update(old.protected_hosts if old else ())
         if new := after.get(Service, service_id):
             concerned[service_id] = new
-            hosts |= held_hosts(new)
+            hosts |= claimed_hosts(new)
     new_owners = _new_owners(before, concerned.values())
     hosts = _with_dependent_hosts(before, after, hosts, new_owners)
-    services = {host: _route_holders(after, host) for host in hosts}
+    services = {host: _route_claimants(after, host) for host in hosts}
     concerned |= {service.id: service for group in services.values() for service in group}
     # Once for each service, which may have hundreds of hosts.
     routes = {host: (each, route) for each in concerned.values() for host, route in declaring_routes(each).items()}
@@ -181,13 +181,13 @@ def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[st
     found = hosts | {
         host for owner in owners for each in after.find(Service, login_owner=owner) for host in each.protected_hosts
     }
-    found |= {wildcard_of(host) for host in found if _route_holders(after, wildcard_of(host))}
+    found |= {wildcard_of(host) for host in found if _route_claimants(after, wildcard_of(host))}
     for wildcard in list(filter(is_wildcard, found)):
         found |= protected_below(before, wildcard)
-        if not holders(
+        if not claimants(
             before, wildcard
         ):  # it returns, and would serve the hosts whose access rules were removed with it
-            for service in _route_holders(after, wildcard)[:1]:
+            for service in _route_claimants(after, wildcard)[:1]:
                 found.update(host for host in remembered_hosts(before, service) if wildcard_of(host) == wildcard)
     return found
 
@@ -196,7 +196,7 @@ def _facts(service: Service | None) -> object:
     """Returns all that access rules depend on. Most writes change none of it."""
     if service is None:
         return None
-    routes = held_routes(service)
+    routes = claimed_routes(service)
     if not routes and not service.protected_hosts:
         return None
     roles = (
@@ -229,7 +229,7 @@ def _with_access_rules(service: Service, rules_by_host: AccessRulesByHost, on_wi
     routed = set() if service.pending_delete else _routed_hosts(service)
     untouched = set(service.wildcard_served_hosts) - rules_by_host.keys()
     edited.wildcard_served_hosts[:] = sorted(host for host in on_wildcard | untouched if wildcard_of(host) in routed)
-    hosts = held_hosts(edited)
+    hosts = claimed_hosts(edited)
     routes = {route.host: route for route in edited.spec.endpoint.routes if not route.path}
     for host in set(service.protected_hosts) - hosts:
         del edited.protected_hosts[host]

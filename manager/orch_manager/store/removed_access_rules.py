@@ -11,7 +11,7 @@ from copy import deepcopy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.routes_and_ports import held_routes
+from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import wildcard_of
 from orch_proto.objects_pb2 import HostAccessRules, RemovedAccessRules, Secret, Service, Stack
 
@@ -74,11 +74,11 @@ def _record(
     record = {**owner.removed_access_rules, **{host: RemovedAccessRules(last=rules) for host, rules in earlier.items()}}
     if record.keys() <= protected:
         return {}
-    held = {route.host for service in services for route in held_routes(service)}
+    claimed = {route.host for service in services for route in claimed_routes(service)}
     restorable = _restorable_hosts(owner, services)
     kept = {}
     for host in record.keys() - protected:
-        is_replaced = record[host].is_replaced or host in held or wildcard_of(host) in held
+        is_replaced = record[host].is_replaced or host in claimed or wildcard_of(host) in claimed
         if host in restorable or (not is_replaced and wildcard_of(host) in restorable):
             kept[host] = RemovedAccessRules(last=record[host].last, is_replaced=is_replaced)
     return kept

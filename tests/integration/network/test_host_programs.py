@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 from msgspec.structs import replace
 
-from orch_network.protocol import OP_PORTS_TRY, PublishedPort
+from orch_network.protocol import OP_PORTS_TRY, PORTS_USED_BY, PublishedPort
 from support.network.client import NetworkClient
 from support.network.netlab import FRONT, call_echo, task, tool, udp_socket
 from support.processes import idle_shell
@@ -49,7 +49,7 @@ def test_ports_on_addresses_that_the_node_gets_later(lab: Lab, net: NetworkClien
         net.ports_set([PublishedPort(kind, number, FRONT.id, "id-web", 80, host_ip=address)])
         assert address not in tool(lab.node_path, "nft", "list", "ruleset")
         tried = net.call(OP_PORTS_TRY, ports=[{"host_ip": address, "protocol": kind, "published": number}])
-        assert "pid" in tried["holders"][0]
+        assert "pid" in tried[PORTS_USED_BY][0]
         assert tried["lacks_address"] == [True]
         program.close()
         net.reconcile()

@@ -12,7 +12,7 @@ import pytest
 
 from orch_manager.dispatcher.access_rules import open_part
 from orch_manager.dispatcher.endpoints import header_of
-from orch_manager.store.access_rules import holders, settle_access_rules
+from orch_manager.store.access_rules import claimants, settle_access_rules
 from orch_manager.store.transaction import Transaction
 from orch_model.ingress.access_rules import assigned_access_rules, assigned_routes
 from orch_model.ingress.syntax import route_name
@@ -39,7 +39,7 @@ BELOW = "{host: a.x.localhost, passwords: pem}"
 
 def in_force(world: World) -> HostAccessRules:
     """Returns the access rules of a.test, which all its services and the route without a path must agree on."""
-    services = holders(world.cluster.store, "a.test")
+    services = claimants(world.cluster.store, "a.test")
     first, *others = (service.protected_hosts.get("a.test", HostAccessRules()) for service in services)
     assert all(other == first for other in others)
     routes = (route for service in services if not service.is_pending_removal for route in service.spec.endpoint.routes)
@@ -152,7 +152,7 @@ async def test_a_pruned_service_follows_the_new_service(world: World) -> None:
     await world.deploy(key="ann:one", site=web(CLOSED, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
     await asyncio.sleep(10)
     await world.update(world.spec())
-    assert len(holders(world.cluster.store, "a.test")) == 2
+    assert len(claimants(world.cluster.store, "a.test")) == 2
     assert world.spec().endpoint.routes[0].access_rules == in_force(world).access_rules, "an update may bring it back"
     assert passwords(world) == "ann:one"
 
@@ -247,7 +247,7 @@ async def test_a_login_does_not_fall_to_a_shorter_path(world: World) -> None:
     await world.deploy(web=web(LOGIN), site=web("auth.test"), sso=web("auth.test/verify"))
     await remove(world, "shop_sso")
     assert "has no route of its own" in said(await world.deploy(web=web(LOGIN), site=web("auth.test")))
-    (service,) = holders(world.cluster.store, "a.test")
+    (service,) = claimants(world.cluster.store, "a.test")
     assert assigned_access_rules(service)["a.test"].login_route_path == "/verify"
     assert not said(await world.deploy(web=web(LOGIN.replace("verify", "verify/2")), site=web("auth.test")))
 
@@ -280,7 +280,7 @@ async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
     await world.allow("shop", "a.test", "auth.test")
     assert in_force(world).login_owner == "shop/stack shop-auth"
     assert not said(await world.deploy(user=SHOP, web=web(LOGIN), api=API))
-    (blog,) = holders(world.cluster.store, "b.test")
+    (blog,) = claimants(world.cluster.store, "b.test")
     assert assigned_access_rules(blog)["b.test"].login_owner == "/stack shop-auth"
 
 
@@ -396,7 +396,7 @@ async def test_a_host_stays_protected_while_its_only_route_is_pending(world: Wor
     assert await world.cluster.store.update(remove_old_service, reason="test") == ["a.x.localhost"]
     await asyncio.sleep(10)
     assert assigned(world) == {"*": "", "a": "ann:one"}
-    assert len(holders(world.cluster.store, "a.x.localhost")) == 1
+    assert len(claimants(world.cluster.store, "a.x.localhost")) == 1
 
 
 @simulated
@@ -465,7 +465,7 @@ async def test_a_path_returns_with_the_last_access_rules_of_its_host(world: Worl
     await world.settle()
     await world.deploy(web=web("b.test"), api=web("b.test/api", image="web:2"))
     await world.settle()
-    assert not holders(world.cluster.store, "a.test")
+    assert not claimants(world.cluster.store, "a.test")
     assert "a.test keeps its access rules" in said(await world.roll_back("shop_api"))
     assert passwords(world) == "ann:one"
 

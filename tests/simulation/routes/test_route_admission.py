@@ -251,7 +251,7 @@ async def test_routes_and_published_ports_exclude_each_other(world: World) -> No
     with pytest.raises(FailedPrecondition, match="port 443/tcp serves the cluster's routes"):
         await world.deploy("blog", proxy=traefik)
     await world.deploy("blog", proxy=traefik.replace("443'", "443/udp'"))
-    world.cluster.agents[0].port_holders = {443: "haproxy (pid 7)"}
+    world.cluster.agents[0].ports_in_use = {443: "haproxy (pid 7)"}
     await world.deploy(proxy=traefik)
     await world.settle()
     await world.configure(ingress={"constraints": ["node.hostname==node1"]})
@@ -263,10 +263,10 @@ async def test_routes_and_published_ports_exclude_each_other(world: World) -> No
 async def test_nodes_that_cannot_serve_routes_are_named(world: World) -> None:
     """A program on one of the ports is refused. A missing HAProxy is a warning until no node has it."""
     first, second = world.cluster.agents
-    second.port_holders = {80: "nginx (pid 812)"}
+    second.ports_in_use = {80: "nginx (pid 812)"}
     with pytest.raises(FailedPrecondition, match=r"80/tcp, which is taken by nginx \(pid 812\) on node node1"):
         await world.deploy(web=web("a.test"))
-    second.port_holders = {}
+    second.ports_in_use = {}
     await world.cluster.stop()
     first.description.route_problem = "HAProxy is not installed"
     await world.cluster.start()

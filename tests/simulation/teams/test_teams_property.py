@@ -127,8 +127,8 @@ def check_service(store: StoreReader, team: Team, spec: ServiceSpec) -> None:
         assert any(fnmatchcase(route.host, domain) for domain in team.domains)
     for port in (item.published_port for item in spec.endpoint.ports):
         teams = all_teams(store).values()
-        holders = [each.name for each in teams if any(item.first <= port <= item.last for item in each.ports)]
-        assert holders == [team.name] or (port >= 1024 and not holders and not team.ports)
+        owners = [each.name for each in teams if any(item.first <= port <= item.last for item in each.ports)]
+        assert owners == [team.name] or (port >= 1024 and not owners and not team.ports)
     assert all(item.team == team.name for use in spec.depends_on for item in store.find(Service, name=use.service))
 
 

@@ -78,7 +78,7 @@ class SimulatedAgent:
             engine=EngineDescription(version=VERSION, protocol_version=AGENT_PROTOCOL_VERSION),
         )
         #: The programs that listen on the node, by port.
-        self.port_holders: dict[int, str] = {}
+        self.ports_in_use: dict[int, str] = {}
         #: What an examination finds in any task, and how many there have been.
         self.findings: list[TaskFinding.ValueType] = []
         self.examinations = 0
@@ -178,7 +178,7 @@ class SimulatedAgent:
             response.task_examine.findings.extend(self.findings)
         elif call.HasField("ports_try"):
             for port in call.ports_try.ports:
-                response.ports_try.probes.add(holder=self.port_holders.get(port.published_port, ""))
+                response.ports_try.probes.add(used_by=self.ports_in_use.get(port.published_port, ""))
         else:
             response.image_inspect.image.id = "sha256:1"
             config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}

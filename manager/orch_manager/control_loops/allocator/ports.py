@@ -20,24 +20,24 @@ class PortAllocations:
     """
 
     def __init__(self) -> None:
-        self._held: dict[str, list[PortConfig]] = {}
+        self._reserved: dict[str, list[PortConfig]] = {}
         self._ports, self._container_ports = ClusterPorts(), ClusterPorts()
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
         """Returns the ID of the service with a conflicting port, or an empty string."""
         return self._ports.owner_of(port, besides)
 
-    def hold(self, service_id: str, ports: Sequence[PortConfig], *, is_container: bool = False) -> None:
+    def reserve(self, service_id: str, ports: Sequence[PortConfig], *, is_container: bool = False) -> None:
         """Replaces the ports recorded for a service."""
         self.release(service_id)
-        self._held[service_id] = list(ports)
+        self._reserved[service_id] = list(ports)
         (self._container_ports if is_container else self._ports).add(ports, service_id)
 
     def release(self, service_id: str) -> None:
         """Releases a service's ports."""
-        held = self._held.pop(service_id, ())
-        self._ports.discard(held, service_id)
-        self._container_ports.discard(held, service_id)
+        reserved = self._reserved.pop(service_id, ())
+        self._ports.discard(reserved, service_id)
+        self._container_ports.discard(reserved, service_id)
 
     def allocate(
         self,
@@ -88,7 +88,7 @@ class PortAllocations:
                     name = f"{port.published_port}/{protocol_name(port.protocol)}"
                     return [], f"port {name} is published by service {owner}"
             result.append(port)
-        self.hold(service_id, result, is_container=is_container)
+        self.reserve(service_id, result, is_container=is_container)
         return result, ""
 
     def _free_numbers(self, pool: _Pool, service_id: str, reserved: Container[tuple[int, int]]) -> Iterator[int]:

@@ -48,7 +48,7 @@ def query(mode: PublishMode.ValueType, **probes: PortProbe | None) -> list[str]:
 
 def test_port_used_by_host_program_is_rejected() -> None:
     """An ingress port must be free on all managers, a host-mode port on one. The error names program and node."""
-    free, taken = PortProbe(), PortProbe(holder="sshd (pid 1)")
+    free, taken = PortProbe(), PortProbe(used_by="sshd (pid 1)")
     with pytest.raises(FailedPrecondition, match=r"port 22/tcp is taken by sshd \(pid 1\) on node b") as caught:
         query(PUBLISH_MODE_INGRESS, a=free, b=taken)
     assert "service shell" in caught.value.why
@@ -69,14 +69,14 @@ def test_missing_host_address_is_a_warning() -> None:
 def test_a_worker_cannot_block_a_port_for_the_cluster() -> None:
     """Its claim is a short warning, even if it says that it alone has the address."""
     for manager in (PortProbe(), PortProbe(lacks_address=True)):
-        (warning,) = query(PUBLISH_MODE_INGRESS, a=PortProbe(holder="x" * 100_000), b=manager)
+        (warning,) = query(PUBLISH_MODE_INGRESS, a=PortProbe(used_by="x" * 100_000), b=manager)
         assert "on node a" in warning
         assert len(warning) < 1000
 
 
 def test_program_on_a_node_without_the_address() -> None:
     """It blocks the port unless the address is another node's."""
-    taken = PortProbe(holder="sshd (pid 1)", lacks_address=True)
+    taken = PortProbe(used_by="sshd (pid 1)", lacks_address=True)
     with pytest.raises(FailedPrecondition, match="sshd"):
         query(PUBLISH_MODE_INGRESS, a=PortProbe(lacks_address=True), b=taken)
     (warning,) = query(PUBLISH_MODE_INGRESS, a=PortProbe(), b=taken)

@@ -119,7 +119,7 @@ def test_interface_port_conflicts_with_any_address() -> None:
 
     def exclude(first: PortConfig, other: PortConfig) -> bool:
         book = PortAllocations()
-        book.hold("a", [first])
+        book.reserve("a", [first])
         return bool(book.owner_of(other))
 
     assert exclude(at("eth1"), at("192.0.2.1"))
