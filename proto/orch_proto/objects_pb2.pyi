@@ -1871,7 +1871,7 @@ class Task(_message.Message):
     CONTAINER_REMOVED_FIELD_NUMBER: _builtins.int
     IS_ON_ONLY_NODE_FIELD_NUMBER: _builtins.int
     EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
-    HANDOVER_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    GRACEFUL_REPLACEMENT_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     AWAITS_PROXY_FIELD_NUMBER: _builtins.int
     IS_PROVISIONAL_FIELD_NUMBER: _builtins.int
     FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
@@ -1911,7 +1911,7 @@ class Task(_message.Message):
     """The Docker API no longer lists the container of this finished task (`docker rm`)."""
     is_on_only_node: _builtins.bool
     """No other node met the constraints when the task was assigned. Set only if a mount has create_on_only_node."""
-    handover_since_unix_ms: _builtins.int
+    graceful_replacement_since_unix_ms: _builtins.int
     """Since when the task has been due to stop, but keeps running until another one can take over. Otherwise 0."""
     awaits_proxy: _builtins.bool
     """The stopping task keeps serving until a proxy that polls the Docker API can have noticed."""
@@ -1994,7 +1994,7 @@ class Task(_message.Message):
         container_removed: _builtins.bool = ...,
         is_on_only_node: _builtins.bool = ...,
         expected_volumes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        handover_since_unix_ms: _builtins.int = ...,
+        graceful_replacement_since_unix_ms: _builtins.int = ...,
         awaits_proxy: _builtins.bool = ...,
         is_provisional: _builtins.bool = ...,
         finishes_requests: _builtins.bool = ...,
@@ -2009,7 +2009,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

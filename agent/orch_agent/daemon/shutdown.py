@@ -1,9 +1,9 @@
 """Takes a node out of service before its host shuts down or it leaves the cluster.
 
 1. The node closes its published ports, and those for routes, to new connections and announces that it is stopping.
-   The leader removes the node's tasks from load balancing and prepares their replacements. A task in a handover keeps
-   serving until another one can take over. If a balancer checks the node's readiness, the ports for routes close only
-   once it has had time to notice.
+   The leader removes the node's tasks from load balancing and prepares their replacements. A task in a graceful
+   replacement keeps serving until another one can take over. If a balancer checks the node's readiness, the ports for
+   routes close only once it has had time to notice.
 2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
 3. The node reports their final statuses. If it has snapshots, it waits until the leader has sent the last ones.
 4. It closes its session. The leader immediately marks it as down.
@@ -42,7 +42,7 @@ from orch_support import loggers
 log = loggers.get("node")
 _POLL_S = 0.02
 _LEADER_WAIT_S = defaults.SHUTDOWN_LEADER_WAIT_MS / 1000
-_HANDOVER_WAIT_S = defaults.SHUTDOWN_HANDOVER_MS / 1000 + _LEADER_WAIT_S
+_REPLACEMENT_WAIT_S = defaults.SHUTDOWN_REPLACEMENT_MS / 1000 + _LEADER_WAIT_S
 _SNAPSHOTS_WAIT_S = defaults.SHUTDOWN_SNAPSHOTS_MS / 1000
 _ELECTION_WAIT_S = defaults.ALONE_AFTER_MS / 1000
 _SNAPSHOT_ATTEMPTS = 3
@@ -103,9 +103,11 @@ class NodeShutdown:
         forward_until += notice_s
         self._session.announce_stop(reason)
         await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_offline, _LEADER_WAIT_S)
-        if self._has_handover():
-            _extend_timeout(_HANDOVER_WAIT_S)
-            await _wait_until(lambda: not self._has_handover() or self._worker.is_offline, _HANDOVER_WAIT_S)
+        if self._has_graceful_replacement():
+            _extend_timeout(_REPLACEMENT_WAIT_S)
+            await _wait_until(
+                lambda: not self._has_graceful_replacement() or self._worker.is_offline, _REPLACEMENT_WAIT_S
+            )
         limit_s = self._longest_stop_s(limit_s)
         _extend_timeout(limit_s + notice_s)
         await _wait_until(self._stop_remaining, limit_s)
@@ -150,17 +152,17 @@ class NodeShutdown:
         return failures
 
     def _is_drain_ordered(self) -> bool:
-        """Returns whether the leader has told every unfinished task to stop or to hand over."""
+        """Returns whether the leader has told every unfinished task to stop or to await its replacement."""
         return self._worker.has_adopted_tasks and all(
             controller.is_finished
             or controller.task.desired_state > types.TASK_STATE_RUNNING
-            or controller.task.handover_since_unix_ms
+            or controller.task.graceful_replacement_since_unix_ms
             for controller in self._worker.controllers.values()
         )
 
-    def _has_handover(self) -> bool:
+    def _has_graceful_replacement(self) -> bool:
         return any(
-            controller.task.handover_since_unix_ms and not controller.is_finished
+            controller.task.graceful_replacement_since_unix_ms and not controller.is_finished
             for controller in self._worker.controllers.values()
         )
 

@@ -98,7 +98,7 @@ def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: i
     task.CopyFrom(old)
     task.id = task_id
     task.replaces = old.id
-    task.ClearField("handover_since_unix_ms")
+    task.ClearField("graceful_replacement_since_unix_ms")
     task.meta.Clear()
     task.meta.created_at_unix_ms = now_ms
     task.status.Clear()

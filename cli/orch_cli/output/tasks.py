@@ -110,7 +110,7 @@ def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
 
 def _rollout_note(task: Task) -> str:
     if task.status.state == TaskState.TASK_STATE_RUNNING:
-        if task.handover_since_unix_ms:
+        if task.graceful_replacement_since_unix_ms:
             return "serving until another task takes over"
         delay_ms = fixed_stop_delay_ms(task) if task.desired_state > TaskState.TASK_STATE_RUNNING else 0
         if delay_ms:

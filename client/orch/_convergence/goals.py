@@ -147,8 +147,8 @@ class DrainGoal(Goal):
             left = [task for task in state.tasks_of(service.id) if task.node_id in self._node_ids and is_on_node(task)]
             left = [task for task in left if task.node_id not in state.down]
             if left and not service.reconcile_error:
-                # In a handover, the delay is that of the replacement.
-                reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
+                # During a graceful replacement, the delay is that of the new task.
+                reason = found[name].reason if all(task.graceful_replacement_since_unix_ms for task in left) else ""
                 reason = reason or waiting_to_stop(left)
                 found[name] = replace(found[name], status=ServiceConvergence.WORKING, reason=reason)
             elif not found[name].desired and found[name].status is ServiceConvergence.CONVERGED:

@@ -212,7 +212,7 @@ def _may_be_exclusive(spec: ServiceSpec) -> bool:
 
 def _task_obstacle(task: Task, nodes: NodeSet) -> str:
     info = nodes.infos.get(task.node_id)
-    is_settled = task_states.is_serving(task) and not task.status.paused and not task.handover_since_unix_ms
+    is_settled = task_states.is_serving(task) and not task.status.paused and not task.graceful_replacement_since_unix_ms
     if info is None or not is_settled:
         return "it is starting, paused or being replaced"
     reason = task_states.unschedulable_reason(info.node)

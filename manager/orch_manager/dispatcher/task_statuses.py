@@ -318,7 +318,14 @@ def _withdraw(transaction: Transaction, rivals: Iterable[Task]) -> None:
 def _adopted(old: Task, replacement: Replacement, now_ms: int) -> Task:
     task = Task()
     task.CopyFrom(old)
-    for name in ("meta", "status", "running_since_unix_ms", "handover_since_unix_ms", "awaits_proxy", "move"):
+    for name in (
+        "meta",
+        "status",
+        "running_since_unix_ms",
+        "graceful_replacement_since_unix_ms",
+        "awaits_proxy",
+        "move",
+    ):
         task.ClearField(name)
     task.id = replacement.task_id
     task.replaces = old.id

@@ -128,7 +128,7 @@ PROXY_STOP_DELAY_MS: Final = _group.add(
     "default",
     "Traefik polls every 15 s and may hold a change for 2 s",
 )
-SHUTDOWN_HANDOVER_MS: Final = _group.add(
+SHUTDOWN_REPLACEMENT_MS: Final = _group.add(
     "time that a stopping node waits for replacements", 60_000, "ms", "limit", "a reboot must not hang on a bad task"
 )
 DISCONNECT_GRACE_MS: Final = _group.add(

@@ -121,7 +121,7 @@ def test_the_old_task_stays_if_the_new_one_does_not_come_up(fault: str, reason: 
             await cluster.converge()
             assert (spread(cluster), history.fewest_serving) == ({"node0": 4, "node1": 2}, 6)
             assert sorted(reason in each for each in abandoned(cluster)) == [False, True]
-            assert not any(task.handover_since_unix_ms for task in web_tasks(cluster))
+            assert not any(task.graceful_replacement_since_unix_ms for task in web_tasks(cluster))
 
     run(scenario())
 

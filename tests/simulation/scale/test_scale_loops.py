@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_manager.control_loops.orchestrator import focus, handover, jobs, rolling_update, slots
+from orch_manager.control_loops.orchestrator import focus, graceful_replacement, jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.dependency_waits import DependencyWaits
 from orch_manager.control_loops.orchestrator.loop import Orchestrator, _Nodes
@@ -250,7 +250,7 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
             return sorted(map(repr, decisions.actions)), decisions.wake_ms, nodes, phase(context)
         first, (second, change) = slots.decide(context), rolling_update.decide(context)
         for decisions in (first, second):
-            handover.delay_for_proxy(context, decisions)
+            graceful_replacement.delay_for_proxy(context, decisions)
         actions = sorted(map(repr, (*first.actions, *second.actions)))
         return actions, first.wake_ms, change, nodes, phase(context)
 

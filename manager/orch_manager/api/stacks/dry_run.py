@@ -130,11 +130,11 @@ class _Rollout:
             self._nodes.drop_task(task.id)
 
     def _make_way(self, slot: Slot) -> None:
-        """Stops a slot's old tasks, or starts their handover."""
+        """Stops a slot's old tasks, or starts their graceful replacement."""
         if not rolling_update.starts_first(self._config, self._old[slot]):
             self._stop_old(slot)
         for task in map(copy_of, self._old.get(slot, ())):
-            task.handover_since_unix_ms = self._context.now_ms
+            task.graceful_replacement_since_unix_ms = self._context.now_ms
             self._nodes.put_task(task, self._context.now_ms)
 
     def start_batch(self) -> list[Task]:

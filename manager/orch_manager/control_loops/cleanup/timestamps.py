@@ -40,7 +40,7 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Task: (
         "meta.created_at_unix_ms",
         "running_since_unix_ms",
-        "handover_since_unix_ms",
+        "graceful_replacement_since_unix_ms",
         "status.timestamp_unix_ms",
         "status.container.started_at_unix_ms",
         "status.container.finished_at_unix_ms",

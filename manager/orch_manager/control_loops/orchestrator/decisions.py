@@ -41,7 +41,7 @@ class SetDesired:
 
 
 @dataclass(frozen=True, slots=True)
-class SetHandover:
+class SetGracefulReplacement:
     """An action that records whether a task runs only until another one can take over."""
 
     task: Task
@@ -78,7 +78,7 @@ class ReplacePod:
     sidecar: str
 
 
-Action = Create | ReplacePod | SetDesired | SetHandover | SetLimits | SetMove | SetPlacement
+Action = Create | ReplacePod | SetDesired | SetGracefulReplacement | SetLimits | SetMove | SetPlacement
 
 
 def slot_of_action(action: Action) -> Slot:

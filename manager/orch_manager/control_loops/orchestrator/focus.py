@@ -214,9 +214,9 @@ class Focus:
         has_outdated = any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live)
         if has_outdated or _has_old_placement(service, live):
             return False  # `rolling_update` replaces such tasks outside an update too, and measures all slots for that
-        # A decision about a changed slot may ask whether another one serves, as `handover` does before the last task
-        # leaves its node. A done slot in the sample answers that. Without one, the only slot that serves may be a
-        # queued one that is left out. That is harmless in a new service whose tasks all just need time.
+        # A decision about a changed slot may ask whether another one serves, as `graceful_replacement` does before the
+        # last task leaves its node. A done slot in the sample answers that. Without one, the only slot that serves may
+        # be a queued one that is left out. That is harmless in a new service whose tasks all just need time.
         is_only_starting = not self._changed and not service.update_status.state
         return bool(self._done) or is_only_starting
 
@@ -342,7 +342,7 @@ def _can_rest(task: Task, context: ServiceContext) -> bool:
     """Returns whether a live task needs neither an action nor a timer, apart from its update."""
     if task.desired_state != task_states.RUNNING or task.status.state > task_states.RUNNING:
         return False  # it has to be started or replaced
-    if task.handover_since_unix_ms or is_moving(task):
+    if task.graceful_replacement_since_unix_ms or is_moving(task):
         return False
     if task_states.awaits_limits(task) or task_states.limits_error(task):
         return False

@@ -2,7 +2,7 @@
 
 A node is drained of its tasks when its availability is ``drain``, and when it shuts down or leaves the cluster. Tasks
 also leave a node that was removed, no longer meets their constraints, or stays down beyond their grace period.
-`slots` and `jobs` stop these tasks and create their replacements. `handover` may defer the stop.
+`slots` and `jobs` stop these tasks and create their replacements. `graceful_replacement` may defer the stop.
 
 A standalone container cannot move, so it stays on a node that is drained or down.
 """

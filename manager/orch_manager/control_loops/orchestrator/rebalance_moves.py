@@ -1,6 +1,7 @@
 """Carries out the moves that a rebalance has queued. See docs/decisions/0087-rebalance.md.
 
-A move is a start-first handover. Unlike in a drain, the old task may stay, so any obstacle abandons the move.
+A move is a graceful replacement, with start-first order. Unlike in a drain, the old task may stay, so any obstacle
+abandons the move.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import (
     fresh_attempts,
-    handover,
+    graceful_replacement,
     job_schedules,
     jobs,
     rebalance_moves,
@@ -176,7 +176,7 @@ _RECONCILERS: Final[Mapping[Workload, Callable[[Turn], None]]] = {
 
 def _change_tasks(turn: Turn, decisions: Decisions) -> bool:
     """Applies decisions about tasks that may serve requests. Returns whether there is room for another decision."""
-    handover.delay_for_proxy(turn.context(), decisions)
+    graceful_replacement.delay_for_proxy(turn.context(), decisions)
     if turn.apply(decisions) and turn.transaction.has_room():
         return True
     turn.is_unfinished = True

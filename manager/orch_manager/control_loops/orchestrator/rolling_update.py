@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from orch_manager.control_loops.orchestrator import handover, stable_revision
+from orch_manager.control_loops.orchestrator import graceful_replacement, stable_revision
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
     ServiceContext,
     SetDesired,
-    SetHandover,
+    SetGracefulReplacement,
     SetLimits,
     SetPlacement,
 )
@@ -140,7 +140,7 @@ def _stop_blocking_tasks(slots: Slots, config: UpdateConfig, decisions: Decision
     blocked = list(_blocked_replacements(slots, is_stop_first=is_stop_first))
     if not blocked:
         return
-    serving = {slot_of(task) for task in handover.serving_tasks(slots.context)}
+    serving = {slot_of(task) for task in graceful_replacement.serving_tasks(slots.context)}
     is_starting = any(_is_about_to_serve(task) for live in slots.live.values() for task in live)
     for task in blocked:
         slot = slot_of(task)
@@ -226,7 +226,7 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
     if starts_first(config, old):
         for task in old:
             if task_states.is_serving(task):
-                decisions.actions.append(SetHandover(task))
+                decisions.actions.append(SetGracefulReplacement(task))
             else:
                 decisions.stop(task, reason)
         decisions.actions.append(Create(slot, reason, is_stable=slots.is_stable(slot)))

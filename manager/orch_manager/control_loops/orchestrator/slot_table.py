@@ -4,7 +4,7 @@ A slot is the place of one replica: a number, or the node of a global service. I
 
 - *live* until it is told to stop, even if it has exited or has yet to start;
 - *outdated* if a rollout has to replace or resize it;
-- *deferred* if it must leave its node, but serves until another task can (`handover`).
+- *deferred* if it must leave its node, but serves until another task can (`graceful_replacement`).
 
 While a rollout is paused or waits at its canaries, the slots are divided between the new revision and the stable
 revision, and a task is outdated only if it differs from the revision of its own slot.
@@ -18,7 +18,7 @@ from dataclasses import replace
 from functools import cached_property
 from itertools import filterfalse
 
-from orch_manager.control_loops.orchestrator import handover
+from orch_manager.control_loops.orchestrator import graceful_replacement
 from orch_manager.control_loops.orchestrator.decisions import (
     ServiceContext,
 )
@@ -170,7 +170,7 @@ class Slots:
     @cached_property
     def deferred(self) -> dict[str, int]:
         """The tasks that must leave their node but keep serving for now: by ID, the time at which that ends."""
-        return handover.evictions_to_defer(self.context, self.all)
+        return graceful_replacement.evictions_to_defer(self.context, self.all)
 
     def is_replaceable(self, task: Task) -> bool:
         """Returns whether a live task only keeps its slot until a newer one takes over."""

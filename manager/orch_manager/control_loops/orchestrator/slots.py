@@ -25,14 +25,14 @@ from dataclasses import replace
 from itertools import count, filterfalse, islice
 from typing import NamedTuple
 
-from orch_manager.control_loops.orchestrator import handover, stable_revision
+from orch_manager.control_loops.orchestrator import graceful_replacement, stable_revision
 from orch_manager.control_loops.orchestrator.decisions import (
     Action,
     Create,
     Decisions,
     ServiceContext,
     SetDesired,
-    SetHandover,
+    SetGracefulReplacement,
     slot_of_action,
 )
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
@@ -117,7 +117,7 @@ def _decide(slots: Slots) -> Decisions:
     shut_down = _replace_exited(slots, decisions)
     _stop_duplicates(slots, decisions, shut_down)
     start_ready_tasks(slots, decisions, shut_down)
-    _track_handovers(slots, decisions, shut_down)
+    _track_graceful_replacements(slots, decisions, shut_down)
     if slots.nodes is None:
         _match_count(slots, decisions)
     else:
@@ -129,7 +129,10 @@ def _decide(slots: Slots) -> Decisions:
 
 
 def _awaits_old_task(slots: Slots, slot: Slot, shut_down: set[str]) -> bool:
-    """Returns whether a new task starts only once the slot's old one has stopped. In a handover, it cannot wait."""
+    """Returns whether a new task starts only once the slot's old one has stopped.
+
+    In a graceful replacement, it cannot wait.
+    """
     if not slots.stopping(slot, shut_down):
         return False
     return not any(task.id in slots.deferred and task.id not in shut_down for task in slots.live.get(slot, ()))
@@ -274,7 +277,7 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
             continue
         best, *others = sorted(left, key=lambda task: _claim_to_slot(slots, task), reverse=True)
         for other in others:
-            if _hands_over(slots, other, best):
+            if _replaces_gracefully(slots, other, best):
                 is_update = slots.is_outdated(other)
                 if is_update and _gives_way(slots, best):
                     decisions.stop(best, "its update has failed")
@@ -298,7 +301,7 @@ def _claim_to_slot(slots: Slots, task: Task) -> tuple[bool, bool, int, int, str]
     return may_stay, is_up_to_date, progress, seniority, task.id
 
 
-def _hands_over(slots: Slots, old: Task, new: Task) -> bool:
+def _replaces_gracefully(slots: Slots, old: Task, new: Task) -> bool:
     """Returns whether two tasks share a slot on purpose, in a start-first drain or update."""
     if old.id in slots.deferred:
         return True
@@ -333,7 +336,7 @@ def _is_last_stable(slots: Slots, task: Task) -> bool:
     return slots.desired_count > 1 and task_states.is_serving(task) and not any(map(task_states.is_serving, others))
 
 
-def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
+def _track_graceful_replacements(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
     """Marks the tasks that wait for another to take over, and creates the replacements of a start-first drain."""
     context = slots.context
     replaced = decisions.filled_slots()
@@ -346,10 +349,10 @@ def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
             is_successor = task.move.state == ARRIVING or (has_outdated and not slots.is_outdated(task))
             is_predecessor = has_successor and task_states.is_serving(task) and not is_successor
             is_active = is_deferred or is_predecessor
-            if is_active != bool(task.handover_since_unix_ms):
-                decisions.actions.append(SetHandover(task, is_active))
+            if is_active != bool(task.graceful_replacement_since_unix_ms):
+                decisions.actions.append(SetGracefulReplacement(task, is_active))
             needs_successor = is_deferred and not has_successor
-            if needs_successor and handover.drains_start_first(context):
+            if needs_successor and graceful_replacement.drains_start_first(context):
                 decisions.actions.append(Create(slot, f"replaces a task: {eviction_of(task, context).reason}"))
 
 

@@ -11,7 +11,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     ReplacePod,
     SetDesired,
-    SetHandover,
+    SetGracefulReplacement,
     SetLimits,
     SetMove,
 )
@@ -37,8 +37,8 @@ def apply(transaction: Transaction, service: Service, action: Action, ids: IdSou
         set_desired(transaction, action)
     elif isinstance(action, SetLimits):
         _set_limits(transaction, service, action)
-    elif isinstance(action, SetHandover):
-        _set_handover(transaction, action)
+    elif isinstance(action, SetGracefulReplacement):
+        _set_graceful_replacement(transaction, action)
     else:
         task = copy_of(transaction.get(Task, action.task.id) or action.task)
         if isinstance(action, SetMove):
@@ -103,11 +103,11 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     transaction.stage(task)
 
 
-def _set_handover(transaction: Transaction, action: SetHandover) -> None:
+def _set_graceful_replacement(transaction: Transaction, action: SetGracefulReplacement) -> None:
     current = transaction.get(Task, action.task.id)
-    if current is not None and bool(current.handover_since_unix_ms) != action.is_active:
+    if current is not None and bool(current.graceful_replacement_since_unix_ms) != action.is_active:
         task = copy_of(current)
-        task.handover_since_unix_ms = transaction.now_unix_ms if action.is_active else 0
+        task.graceful_replacement_since_unix_ms = transaction.now_unix_ms if action.is_active else 0
         transaction.stage(task)
 
 
@@ -130,7 +130,7 @@ def set_desired(transaction: Transaction, action: SetDesired) -> None:
     task.desired_state = action.desired_state
     job_starts.confirm_if_due(task)
     task.awaits_proxy |= action.awaits_proxy
-    task.handover_since_unix_ms = 0
+    task.graceful_replacement_since_unix_ms = 0
     if is_standalone(task) and (container := transaction.get(Service, task.service_id)):
         task.spec.standalone.CopyFrom(container.spec.task.standalone)  # says how to stop it
     # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.

@@ -115,9 +115,13 @@ class Scheduler:
         self._crowded_out.pop(task_id, None)
         had_node = isinstance(old, Task) and old.node_id
         has_ended = task is None or task_states.is_terminal(task) or not task_states.should_run(task)
-        # A replacement that came before the handover may now ask for the old task's room.
-        hands_over = task and isinstance(old, Task) and task.handover_since_unix_ms > old.handover_since_unix_ms
-        if had_node and (has_ended or hands_over):
+        # A replacement that came before the old task was marked may now ask for the old task's room.
+        awaits_replacement = (
+            task
+            and isinstance(old, Task)
+            and task.graceful_replacement_since_unix_ms > old.graceful_replacement_since_unix_ms
+        )
+        if had_node and (has_ended or awaits_replacement):
             self._retry(self._crowded_out)
 
     def _retry(self, task_ids: Iterable[str] | None = None) -> None:
@@ -185,7 +189,7 @@ class Scheduler:
             if task.id not in self._unplaced:
                 continue
             # Its volumes, or the task that it replaces, can set a task apart from the others of its service.
-            if not task.spec.container.mounts and task.service_id not in outcome.handing_over:
+            if not task.spec.container.mounts and task.service_id not in outcome.being_replaced:
                 likeness = self._unplaced[task.id] = _likeness(placement)
                 if likeness == before[task.id]:
                     hopeless[likeness] = task.id in self._crowded_out

@@ -189,7 +189,7 @@ def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Place
 def _fits_without_old_pod(reader: StoreReader, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> bool:
     """Returns whether a start-first replacement lacks only what the pod that it replaces holds."""
     in_slot = reader.find(Task, slot=(pod[0].service_id, slot_of(pod[0])))
-    old = [mate for task in in_slot if task.handover_since_unix_ms for mate in pod_tasks(reader, task)]
+    old = [mate for task in in_slot if task.graceful_replacement_since_unix_ms for mate in pod_tasks(reader, task)]
     for task in old:
         nodes.drop_task(task.id)
     try:

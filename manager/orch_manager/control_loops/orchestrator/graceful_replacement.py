@@ -1,7 +1,7 @@
-"""Decides how long a task that is due to stop keeps serving. See docs/decisions/0055-handover.md.
+"""Decides how long a task that is due to stop keeps serving. See docs/decisions/0055-graceful-replacement.md.
 
-A task in a handover keeps running, and getting traffic, until another task can take over. After the order to stop, it
-may serve a little longer for a proxy that has not noticed yet.
+A task in a graceful replacement keeps running, and getting traffic, until another task can take over. After the order
+to stop, it may serve a little longer for a proxy that has not noticed yet.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
         return {}  # another task keeps serving
     else:
         # A task that is already waiting stays the one that waits.
-        last = max(leaving, key=lambda task: (task.handover_since_unix_ms, task.slot))
+        last = max(leaving, key=lambda task: (task.graceful_replacement_since_unix_ms, task.slot))
         others = (tasks for slot, tasks in by_slot.items() if slot != last.slot)
         is_expected = any(
             any(map(task_states.should_run, tasks)) and _may_come_up(context, tasks, last) for tasks in others
@@ -75,7 +75,7 @@ def _keeps_last_task(spec: ServiceSpec) -> bool:
 def _may_come_up(context: ServiceContext, slot_tasks: Sequence[Task], waiting: Task) -> bool:
     """Returns whether a slot can still get a running task while another task is waiting for that."""
     newest = task_states.newest(slot_tasks)
-    if newest is None or newest is waiting or not waiting.handover_since_unix_ms:
+    if newest is None or newest is waiting or not waiting.graceful_replacement_since_unix_ms:
         return True
     if task_states.is_terminal(newest):
         return restart.decide_restart(newest, slot_tasks, context.service.spec.task.restart, context.now_ms).restart
@@ -83,9 +83,9 @@ def _may_come_up(context: ServiceContext, slot_tasks: Sequence[Task], waiting: T
 
 
 def _deadline_ms(context: ServiceContext, task: Task) -> int:
-    since_ms = task.handover_since_unix_ms or context.now_ms
+    since_ms = task.graceful_replacement_since_unix_ms or context.now_ms
     if context.nodes[task.node_id].description.stop_reason:
-        return since_ms + defaults.SHUTDOWN_HANDOVER_MS  # the node keeps the same time, whoever leads
+        return since_ms + defaults.SHUTDOWN_REPLACEMENT_MS  # the node keeps the same time, whoever leads
     return max(since_ms, context.leader_since_ms) + progress_deadline_ms(context.service.spec.update)
 
 

@@ -116,7 +116,7 @@ def test_start_first_keeps_the_spread_over_zones(limit: str) -> None:
     run(scenario())
 
 
-def test_a_failed_update_ends_the_handover() -> None:
+def test_a_failed_update_ends_the_graceful_replacement() -> None:
     """After an automatic rollback, the old task counts against its node again."""
 
     async def scenario() -> None:
@@ -124,7 +124,7 @@ def test_a_failed_update_ends_the_handover() -> None:
             cluster.behaviour.broken_env, before = "V=2", cluster.running()
             await cluster.deploy(shop(START_FIRST + ROLL_BACK + V2))
             assert cluster.running() == before
-            assert not any(task.handover_since_unix_ms for task in web_tasks(cluster))
+            assert not any(task.graceful_replacement_since_unix_ms for task in web_tasks(cluster))
 
     run(scenario())
 
@@ -212,7 +212,7 @@ def test_a_drain_follows_the_update_order(leave: Callable[[Node], None], fields:
 
 
 @pytest.mark.parametrize(("leave", "fields", "deadline_s"), [(drain, SHORT_DEADLINE, 20), slow(shut_down, "", 60)])
-def test_a_handover_has_a_deadline(leave: Callable[[Node], None], fields: str, deadline_s: int) -> None:
+def test_a_graceful_replacement_has_a_deadline(leave: Callable[[Node], None], fields: str, deadline_s: int) -> None:
     """Replacements that keep failing are retried with backoff, and the old task serves until the deadline."""
 
     async def scenario() -> None:
