@@ -84,7 +84,7 @@ def claim(
     """
     busy = hardware_of(taken)
     picked: dict[str, Device] = {}
-    held: set[str] = set()
+    assigned_hardware: set[str] = set()
     for request in sorted(requests, key=lambda each: not each.names):  # a count must not take a named device
         kind = request.kind or _gpu_kind(offered)
         devices = {each.name: each for each in offered if each.name.startswith(f"{kind}=")}
@@ -98,16 +98,18 @@ def claim(
             for device in meant:
                 if not busy.isdisjoint(device.hardware):
                     return [], f"{name} in use"
-                if not held.issuperset(device.hardware):  # The task may already have it under another name.
+                if not assigned_hardware.issuperset(
+                    device.hardware
+                ):  # The task may already have it under another name.
                     picked[device.name] = device
-                    held.update(device.hardware)
-        free = _distinct(devices.values(), busy | held)
+                    assigned_hardware.update(device.hardware)
+        free = _distinct(devices.values(), busy | assigned_hardware)
         if len(free) < request.count:
             total = len(_distinct(devices.values(), set()))
             amount = f"only {total}" if total < request.count else f"{len(free)} of {total} free"
             return [], f"insufficient {kind} ({amount})"
         picked.update((device.name, device) for device in free[: request.count])
-        held |= hardware_of(free[: request.count])
+        assigned_hardware |= hardware_of(free[: request.count])
     return list(picked.values()), ""
 
 

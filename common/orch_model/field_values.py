@@ -30,11 +30,11 @@ def _setting_syntaxes() -> Iterator[tuple[str, Syntax]]:
             for part in setting.syntax.parts.values():
                 yield f"{setting.syntax.defaults.DESCRIPTOR.full_name}.{part.field}", part.syntax
         elif isinstance(setting.syntax, Syntax):
-            holder, name = setting.locate(ServiceSpec())
-            yield f"{holder.DESCRIPTOR.full_name}.{name}", setting.syntax
+            parent, name = setting.locate(ServiceSpec())
+            yield f"{parent.DESCRIPTOR.full_name}.{name}", setting.syntax
     for option in ROUTE_OPTIONS.values():
-        holder, name = option.locate(types_pb2.Route())
-        yield f"{holder.DESCRIPTOR.full_name}.{name}", option.syntax
+        parent, name = option.locate(types_pb2.Route())
+        yield f"{parent.DESCRIPTOR.full_name}.{name}", option.syntax
     for policy in POLICIES:
         if not isinstance(policy.syntax, Group):
             yield f"{VolumeSpec.DESCRIPTOR.full_name}.{policy.field}", policy.syntax

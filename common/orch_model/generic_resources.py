@@ -85,17 +85,17 @@ def claim(
         The resources to assign to the task, or None if too few are free.
     """
     offers = [resource for resource in offered if resource.kind == kind]
-    held = [resource for resource in taken if resource.kind == kind]
-    names = {resource.named for resource in held}
+    in_use = [resource for resource in taken if resource.kind == kind]
+    names = {resource.named for resource in in_use}
     free = [resource for resource in offers if resource.named and resource.named not in names]
     if not required <= {resource.named for resource in free}:
         return None
     free.sort(key=lambda resource: resource.named not in required)
     if any(resource.named for resource in offers):
         # Tasks may still hold a count from the time when the node offered this kind without names.
-        held_unnamed = sum(resource.discrete for resource in held)
-        return free[:count] if len(free) - held_unnamed >= count else None
-    if _amount(offers) - _amount(held) < count:
+        unnamed_in_use = sum(resource.discrete for resource in in_use)
+        return free[:count] if len(free) - unnamed_in_use >= count else None
+    if _amount(offers) - _amount(in_use) < count:
         return None
     return [GenericResource(kind=kind, discrete=count)] if count else []
 

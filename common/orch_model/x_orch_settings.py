@@ -83,8 +83,8 @@ class Setting(NamedTuple):
 
     def value(self, spec: ServiceSpec) -> Any:
         """Returns the value of the field."""
-        holder, name = self.locate(spec)
-        return getattr(holder, name)
+        parent, name = self.locate(spec)
+        return getattr(parent, name)
 
     def missing_mode(self, spec: ServiceSpec) -> str:
         """Returns the mode that the field belongs to, if the service has another. Setting it would switch the mode."""
@@ -95,20 +95,20 @@ class Setting(NamedTuple):
 
     def store(self, spec: ServiceSpec, value: object) -> None:
         """Sets the field to a value from its `Syntax`. None clears it."""
-        holder, name = self.locate(spec)
+        parent, name = self.locate(spec)
         # Any write creates the enclosing messages, so one that changes nothing would still make the spec differ.
-        if holder.DESCRIPTOR.fields_by_name[name].has_presence:
-            stays_unset = value is None and not holder.HasField(name)
+        if parent.DESCRIPTOR.fields_by_name[name].has_presence:
+            stays_unset = value is None and not parent.HasField(name)
         else:
-            stays_unset = not value and not getattr(holder, name)
+            stays_unset = not value and not getattr(parent, name)
         if stays_unset:
             return
         if value is None:
-            holder.ClearField(name)
+            parent.ClearField(name)
         elif isinstance(value, Message):
-            getattr(holder, name).CopyFrom(value)
+            getattr(parent, name).CopyFrom(value)
         else:
-            setattr(holder, name, value)
+            setattr(parent, name, value)
 
     def set_from_text(self, spec: ServiceSpec, text: str) -> None:
         """Applies a label or flag. An empty text removes the setting. Raises ValueError if the text is not valid."""

@@ -42,20 +42,20 @@ class DetachKeys:
 
     def __init__(self, keys: bytes) -> None:
         self._keys = keys
-        self._held = b""
+        self._buffered = b""
 
     def feed(self, typed: bytes) -> tuple[bytes, bool]:
         """Returns the bytes to forward and whether the sequence occurred. A partial match is held back."""
         if not self._keys:
             return typed, False
-        data = self._held + typed
+        data = self._buffered + typed
         place = data.find(self._keys)
         if place >= 0:
-            self._held = b""
+            self._buffered = b""
             return data[:place], True
-        held = self._partial_length(data)
-        self._held = data[len(data) - held :]
-        return data[: len(data) - held], False
+        buffered = self._partial_length(data)
+        self._buffered = data[len(data) - buffered :]
+        return data[: len(data) - buffered], False
 
     def _partial_length(self, data: bytes) -> int:
         """Returns how many bytes at the end of `data` could be the start of the sequence."""

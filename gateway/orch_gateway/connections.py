@@ -245,9 +245,9 @@ class ConnectionTable:
 
     def _has_room(self, listener: GatewayListener, principal: Principal) -> bool:
         # Tasks and remote users leave as many connections free as they hold, and never lock out local administrators.
-        held = self._counts[share_of(principal.name)]
-        is_full = listener.kind != "local" and len(self._connections) + held >= defaults.GATEWAY_CONNECTIONS
-        return not is_full and held < defaults.GATEWAY_CLIENT_CONNECTIONS
+        open_count = self._counts[share_of(principal.name)]
+        is_full = listener.kind != "local" and len(self._connections) + open_count >= defaults.GATEWAY_CONNECTIONS
+        return not is_full and open_count < defaults.GATEWAY_CLIENT_CONNECTIONS
 
 
 def _too_many_connections() -> bytes:

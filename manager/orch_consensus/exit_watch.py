@@ -8,7 +8,7 @@ import contextlib
 from typing import Final
 
 #: How long one connection is held. A manager closes it after 30 s, and a partition could swallow that news.
-_HOLD_S: Final = 20.0
+_CONNECTION_LIFETIME_S: Final = 20.0
 _CONNECT_TIMEOUT_S: Final = 2.0
 _MIN_PAUSE_S: Final = 0.001
 _MAX_PAUSE_S: Final = 0.5
@@ -40,7 +40,7 @@ async def wait_for_exit(host: str, port: int) -> None:
             with contextlib.closing(writer), contextlib.suppress(OSError):
                 if peer := writer.get_extra_info("peername"):  # unknown if the connection is already reset
                     accepted_by = peer[0]
-                async with asyncio.timeout(_HOLD_S):
+                async with asyncio.timeout(_CONNECTION_LIFETIME_S):
                     await reader.read(1)
         # An ending process may close its listener last, so the first retries are quick.
         has_lasted = loop.time() - started_s > _MAX_PAUSE_S

@@ -3245,7 +3245,7 @@ class AcmeRecord(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RETRY_UNIX_MS_FIELD_NUMBER: _builtins.int
-    HOLD_UNIX_MS_FIELD_NUMBER: _builtins.int
+    EARLIEST_ORDER_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAILED_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNFINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     TERMS_URL_FIELD_NUMBER: _builtins.int
@@ -3264,7 +3264,7 @@ class AcmeRecord(_message.Message):
     error: _builtins.str
     retry_unix_ms: _builtins.int
     """The end of the back-off, which a deploy cuts short, and the time before which nothing starts an order."""
-    hold_unix_ms: _builtins.int
+    earliest_order_unix_ms: _builtins.int
     terms_url: _builtins.str
     terms_unix_ms: _builtins.int
     delay: _builtins.str
@@ -3286,7 +3286,7 @@ class AcmeRecord(_message.Message):
         failures: _builtins.int = ...,
         error: _builtins.str = ...,
         retry_unix_ms: _builtins.int = ...,
-        hold_unix_ms: _builtins.int = ...,
+        earliest_order_unix_ms: _builtins.int = ...,
         failed_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
         unfinished_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
         terms_url: _builtins.str = ...,
@@ -3295,7 +3295,7 @@ class AcmeRecord(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "delay", b"delay", "directory", b"directory", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "hold_unix_ms", b"hold_unix_ms", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "delay", b"delay", "directory", b"directory", "earliest_order_unix_ms", b"earliest_order_unix_ms", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

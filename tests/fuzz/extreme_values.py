@@ -27,9 +27,9 @@ _IDENTIFYING = ("name", "target", "path", "kind", "hostname", "prefix", "stack",
 
 def changes(field: Any) -> Iterator[tuple[str, bool, Change]]:
     """Yields a description, whether the value is within the field's limits, and the change."""
-    many, each, holds_messages = rule_of(field)
+    many, each, has_messages = rule_of(field)
     if many is not None:
-        yield "no entries", True, lambda holder: holder.ClearField(field.name)
+        yield "no entries", True, lambda parent: parent.ClearField(field.name)
         if many.most < defaults.REQUEST_VALUES:
             yield "too many entries", False, partial(_fill, field, many, many.most + 1)
         count = many.most if many.most < defaults.REQUEST_VALUES else _MOST_FOUND
@@ -37,10 +37,10 @@ def changes(field: Any) -> Iterator[tuple[str, bool, Change]]:
         if many.key is not None:
             for label, is_valid, make in _texts(many.key):
                 yield f"key {label}", is_valid, partial(_put_key, field, make)
-    elif holds_messages:
-        yield "absent", True, lambda holder: holder.ClearField(field.name)
-        yield "empty", True, lambda holder: getattr(holder, field.name).CopyFrom(type(getattr(holder, field.name))())
-    if not holds_messages:
+    elif has_messages:
+        yield "absent", True, lambda parent: parent.ClearField(field.name)
+        yield "empty", True, lambda parent: getattr(parent, field.name).CopyFrom(type(getattr(parent, field.name))())
+    if not has_messages:
         for label, is_valid, make in _values(value_field(field), each):
             yield label, is_valid, partial(_put, field, make)
 
@@ -94,8 +94,8 @@ def _as_bytes(make: Callable[[str], str], old: bytes) -> bytes:
     return make((old or b"").decode(errors="ignore")).encode()
 
 
-def _put(field: Any, make: Callable[[Any], Any], holder: Any) -> None:
-    value = getattr(holder, field.name)
+def _put(field: Any, make: Callable[[Any], Any], parent: Any) -> None:
+    value = getattr(parent, field.name)
     if is_map(field):
         key = min(value, default="key")
         value[key] = make(value[key])
@@ -104,17 +104,17 @@ def _put(field: Any, make: Callable[[Any], Any], holder: Any) -> None:
     elif field.is_repeated:
         value.append(make(""))
     else:
-        setattr(holder, field.name, make(value))
+        setattr(parent, field.name, make(value))
 
 
-def _put_key(field: Any, make: Callable[[str], str], holder: Any) -> None:
-    entries = getattr(holder, field.name)
+def _put_key(field: Any, make: Callable[[str], str], parent: Any) -> None:
+    entries = getattr(parent, field.name)
     entries[make(min(entries, default=""))]
 
 
-def _fill(field: Any, many: Many, count: int, holder: Any) -> None:
+def _fill(field: Any, many: Many, count: int, parent: Any) -> None:
     """Fills a list with variants of its first entry, so that the request stays valid where possible."""
-    entries, kind = getattr(holder, field.name), value_field(field)
+    entries, kind = getattr(parent, field.name), value_field(field)
     for number in range(len(entries), count):
         if many.key is not None:
             entries[f"key{number}"]

@@ -33,7 +33,7 @@ from orch_support.memory import limit_collections
 from support.fuzz import request_seeds
 from support.fuzz.request_world import ROLES, World
 from support.fuzz.stall_meter import MeteredLoop, not_counted
-from support.request_fields import FieldPath, field_paths, holder_of, request_types
+from support.request_fields import FieldPath, field_paths, parent_of, request_types
 from support.simulation.memory_datastore import SharedLog
 
 #: A stall must repeat. On a busy machine, even CPU time varies.
@@ -140,7 +140,7 @@ class Fuzzer:
         index, first = world.store.index, case.path[0].name
         with not_counted():
             request = request_seeds.seed(case.method, case.path, world)
-            case.change(holder_of(request, case.path))
+            case.change(parent_of(request, case.path))
         is_worker_reply = role is Callers.WORKER and case.method in ("Dispatcher/Attach", "Relay/Open")
         if is_worker_reply and first not in ("open", "hello"):
             await _reply_as_worker(world, request, first)

@@ -39,7 +39,7 @@ def field_paths(descriptor: Any) -> Iterator[FieldPath]:
             yield from ((field, *rest) for rest in field_paths(inner))
 
 
-def holder_of(message: Any, path: FieldPath) -> Any:
+def parent_of(message: Any, path: FieldPath) -> Any:
     """Returns the message that has the last field of a path. Missing messages on the way are created."""
     for field in path[:-1]:
         value = getattr(message, field.name)

@@ -97,7 +97,7 @@ class Attachment(StreamForwarder):
     async def _attach_at_start(self, listening: asyncio.Task[None]) -> None:
         """Acknowledges the request immediately, then attaches just before the process starts."""
         spec = self._controller.task.spec.container
-        async with self._controller.start_gate.hold() as opened:
+        async with self._controller.start_gate.delay_start() as opened:
             await self._confirm(terminal=spec.tty, stdin=spec.open_stdin and not self._call.no_stdin)
             opening = asyncio.create_task(opened.wait())
             try:

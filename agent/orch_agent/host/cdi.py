@@ -166,6 +166,6 @@ def identify(nodes: Mapping[str, frozenset[str]]) -> list[Device]:
         kind, _, short = name.partition("=")
         others = [other for other in nodes if other.startswith(f"{kind}=") and other != name]
         parts = [other for other in others if short == ALL or frozenset() < nodes[other] < own]
-        held = set(hardware[name]).union(*(hardware[part] for part in parts))
-        devices.append(Device(name=name, hardware=sorted(held), is_group=bool(parts)))
+        with_parts = set(hardware[name]).union(*(hardware[part] for part in parts))
+        devices.append(Device(name=name, hardware=sorted(with_parts), is_group=bool(parts)))
     return devices

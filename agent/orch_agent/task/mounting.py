@@ -62,9 +62,9 @@ class TaskMounter:
         """Fetches and mounts the images of a task's image mounts; returns their mount points by target."""
         mounted = {}
         for mount in image_mounts(task.spec.container):
-            holder = objects.Task(id=task.id, stack_id=task.stack_id)
-            holder.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
-            image = await self._images.ensure(holder, self._policy.check)
+            image_task = objects.Task(id=task.id, stack_id=task.stack_id)
+            image_task.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
+            image = await self._images.ensure(image_task, self._policy.check)
             layers = await asyncio.to_thread(self._images.use, image)
             try:
                 mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)

@@ -17,7 +17,7 @@ class StartGate:
         self._clients: set[asyncio.Future[None]] = set()
 
     @asynccontextmanager
-    async def hold(self) -> AsyncIterator[asyncio.Event]:
+    async def delay_start(self) -> AsyncIterator[asyncio.Event]:
         """Delays the start until the block exits.
 
         The event is set once the container is created or the start is abandoned.

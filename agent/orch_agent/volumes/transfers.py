@@ -121,17 +121,17 @@ class VolumeTransfers:
             async with first_error_group() as group:
                 packing = group.create_task(_outcome(_next_report(helper, client)), name="volume-pack")
                 # The last chunk waits for the checks, so that a failed archive lacks its end marker.
-                held = b""
-                while data := await helper.output.read(defaults.RELAY_CHUNK_BYTES - len(held)):
-                    unsent = held + data
+                tail = b""
+                while data := await helper.output.read(defaults.RELAY_CHUNK_BYTES - len(tail)):
+                    unsent = tail + data
                     ready = unsent[: -len(END_OF_ARCHIVE)]
-                    held = unsent[-len(END_OF_ARCHIVE) :]
+                    tail = unsent[-len(END_OF_ARCHIVE) :]
                     await client.send(calls.RelayOutput(data=ready))
             await require_intact()
             packed = packing.result()
             if isinstance(packed, RelayFailed):
                 raise packed
-            await client.send(calls.RelayOutput(data=held))
+            await client.send(calls.RelayOutput(data=tail))
             await client.send(calls.RelayOutput(volume=packed))
             if call.exact:
                 report = await _next_report(helper, client)

@@ -25,20 +25,20 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
     if not serving:
         return (None,) * slots
     share, extra = divmod(slots, len(serving))
-    held: dict[B, list[int]] = {backend: [] for backend in serving}
+    slots_by_backend: dict[B, list[int]] = {backend: [] for backend in serving}
     owners: list[B | None] = [None] * slots
     for slot, owner in enumerate(previous[:slots]):
-        if owner is not None and owner in held:
-            held[owner].append(slot)
+        if owner is not None and owner in slots_by_backend:
+            slots_by_backend[owner].append(slot)
             owners[slot] = owner
     # The backends with the most slots keep the extra ones. The sort is stable, so input order breaks ties.
-    by_holding = sorted(serving, key=lambda backend: -len(held[backend]))
-    quota = {backend: share + 1 if rank < extra else share for rank, backend in enumerate(by_holding)}
+    by_slot_count = sorted(serving, key=lambda backend: -len(slots_by_backend[backend]))
+    quota = {backend: share + 1 if rank < extra else share for rank, backend in enumerate(by_slot_count)}
     missing: list[B] = []  # a backend appears once for each slot that it lacks
     for backend in serving:
-        for slot in held[backend][quota[backend] :]:
+        for slot in slots_by_backend[backend][quota[backend] :]:
             owners[slot] = None
-        missing += [backend] * max(quota[backend] - len(held[backend]), 0)
+        missing += [backend] * max(quota[backend] - len(slots_by_backend[backend]), 0)
     free = (slot for slot, owner in enumerate(owners) if owner is None)
     for slot, backend in zip(free, missing, strict=True):
         owners[slot] = backend

@@ -151,9 +151,9 @@ class DirectNetwork(Router):
         with self._context.namespaces.open_rtnetlink(path) as link:
             first = task_link.addresses[0]
             current = map(rt.read_address, link.dump(rt.list_addresses(family_of(first))))
-            holders = {index for index, address, _ in current if address == first}
+            with_address = {index for index, address, _ in current if address == first}
             links = rt.links_by_name(link).values()
-            link.execute([rt.delete_link(interface.name) for interface in links if interface.index in holders])
+            link.execute([rt.delete_link(interface.name) for interface in links if interface.index in with_address])
 
     def release_host_resources(self) -> None:
         """Removes the network from the host and releases its parent interface."""

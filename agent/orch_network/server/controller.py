@@ -381,9 +381,9 @@ class NetworkController:
                         f"address {text} of task {task.task_id} is not a valid task address in "
                         f"{router.subnets} of network {router.network.name}; allocate another address"
                     )
-                holder = router.task_of_address.get(address)
-                if holder is not None:
-                    raise Conflict(f"address {text} belongs to task {holder}: detach that task first")
+                other_task_id = router.task_of_address.get(address)
+                if other_task_id is not None:
+                    raise Conflict(f"address {text} belongs to task {other_task_id}: detach that task first")
 
     def _build(self, task: Task, plan: Sequence[InterfacePlan], fresh: FreshNamespace) -> None:
         netns.pin(fresh.fd, self.paths.task(task.task_id))

@@ -113,10 +113,10 @@ class Services:
         # A task has a remote for each address family.
         if max(len(service.endpoints), len(service.starting), len(service.remotes) // 2) > limits.MAX_ENDPOINTS:
             raise NetworkLimitExceeded(f"service {patch.name} has reached its limit of {limits.MAX_ENDPOINTS} tasks")
-        holders = {router.vip_owner(vip) for vip in _vips(patch)}
-        for holder in filter(None, holders - {patch.id}):
+        service_ids = {router.vip_owner(vip) for vip in _vips(patch)}
+        for service_id in filter(None, service_ids - {patch.id}):
             # The managers have reassigned the VIP, and the other service's change has not arrived yet.
-            outdated = replace(router.services[holder], vip="", vip6="", version=0)
+            outdated = replace(router.services[service_id], vip="", vip6="", version=0)
             self.put(network_id, outdated)
         key = f"{network_id}+{patch.id}"
         whole = _Stored(network_id, service)

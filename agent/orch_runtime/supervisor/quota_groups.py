@@ -58,7 +58,7 @@ class QuotaGroups:
         """Creates a group with its limits, and returns the prefix for the names of cgroups in it.
 
         Raises:
-            SupervisorRefused: The group holds more memory than its quota allows.
+            SupervisorRefused: The group uses more memory than its quota allows.
         """
         if not group or not self._cgroups.version:
             return ""
@@ -122,7 +122,7 @@ class QuotaGroups:
                 raise
             # Only cgroup v1 refuses a limit below the usage. Version 2 kills processes instead.
             raise SupervisorRefused(
-                f"the tasks of the quota for {name.removeprefix(GROUP_PREFIX)}* hold more memory on this node than it "
+                f"the tasks of the quota for {name.removeprefix(GROUP_PREFIX)}* use more memory on this node than it "
                 "allows; delete files from their tmpfs volumes, or raise the quota"
             ) from error
 

@@ -21,18 +21,18 @@ def members(
         tasks: all tasks in the cluster. Finished tasks are skipped.
         nodes: host names by node ID.
     """
-    holders: dict[str, list[object]] = {}
+    tasks_by_service: dict[str, list[object]] = {}
     for task in sorted(tasks, key=lambda task: natural_key(slot_name(task))):
         for attachment in task.networks:
             if attachment.network_id == network_id and task.status.state < TaskState.TASK_STATE_COMPLETE:
                 name = slot_name(task)
                 node = nodes.get(task.node_id, task.node_id)
                 member = {"name": name, "id": task.id, "node": node, "addresses": list(attachment.addresses)}
-                holders.setdefault(task.service_id, []).append(member)
+                tasks_by_service.setdefault(task.service_id, []).append(member)
     found: list[dict[str, object]] = []
     for service in sorted(services, key=lambda service: natural_key(service.spec.annotations.name)):
         addresses = [each.address for each in service.endpoint.virtual_ips if each.network_id == network_id]
-        if addresses or service.id in holders:
+        if addresses or service.id in tasks_by_service:
             name = service.spec.annotations.name
-            found.append({"name": name, "virtual_ips": addresses, "tasks": holders.get(service.id, [])})
+            found.append({"name": name, "virtual_ips": addresses, "tasks": tasks_by_service.get(service.id, [])})
     return found

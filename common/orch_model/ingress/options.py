@@ -97,17 +97,17 @@ class RouteOption(NamedTuple):
 
     def store(self, route: Route, value: Any) -> None:
         """Sets the field to a value from its `Syntax`, or adds to its list. None changes nothing."""
-        holder, name = self.locate(route)
+        parent, name = self.locate(route)
         if isinstance(value, list):
             for item in value:
-                getattr(holder, name).append(item)
+                getattr(parent, name).append(item)
         elif value is not None:
-            setattr(holder, name, route.path + value if name == "path" else value)
+            setattr(parent, name, route.path + value if name == "path" else value)
 
     def texts(self, route: Route) -> list[str]:
         """Returns its values as a flag has them. There are none if it is not set."""
-        holder, name = self.locate(route)
-        value = next((value for field, value in holder.ListFields() if field.name == name), None)
+        parent, name = self.locate(route)
+        value = next((value for field, value in parent.ListFields() if field.name == name), None)
         if value is None:
             return []
         if isinstance(self.syntax, ListOf):

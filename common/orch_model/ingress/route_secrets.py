@@ -13,23 +13,23 @@ from orch_proto.types_pb2 import AccessRules, Route
 class RouteSecret(NamedTuple):
     """A route's reference to a secret. Its fields are ``option`` and ``option_id``."""
 
-    holder: Route | AccessRules
+    parent: Route | AccessRules
     option: str
 
     @property
     def name(self) -> str:
         """The name of the secret."""
-        return str(getattr(self.holder, self.option))
+        return str(getattr(self.parent, self.option))
 
     @property
     def id(self) -> str:
         """The ID of the secret, or an empty string before admission."""
-        return str(getattr(self.holder, f"{self.option}_id"))
+        return str(getattr(self.parent, f"{self.option}_id"))
 
     def refer_to(self, name: str, secret_id: str) -> None:
         """Edits the route."""
-        setattr(self.holder, self.option, name)
-        setattr(self.holder, f"{self.option}_id", secret_id)
+        setattr(self.parent, self.option, name)
+        setattr(self.parent, f"{self.option}_id", secret_id)
 
 
 def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:

@@ -50,7 +50,7 @@ class _Rule(NamedTuple):
     many: Many | None
     #: The limit of the value or of each entry. None for messages and booleans.
     each: Scalar | None
-    holds_messages: bool
+    has_messages: bool
 
 
 @cache
@@ -108,10 +108,10 @@ def check_in_steps(message: Message) -> Iterator[Violation | None]:
         current, place = pending.pop()
         work += 1
         for field, value in current.ListFields():
-            many, each, holds_messages = rule_of(field)
+            many, each, has_messages = rule_of(field)
             work += 1
             if many is None:
-                if holds_messages:
+                if has_messages:
                     pending.append((value, (place, current, field, None)))
                 elif each is not None and (reason := each.refusal_reason(value)):
                     yield _violation((place, current, field, None), reason)

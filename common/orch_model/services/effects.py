@@ -62,11 +62,11 @@ def _locate(message: Message, path: str) -> tuple[Any, str]:
 
 
 def _value(spec: ServiceSpec, path: str) -> object:
-    holder, name = _locate(spec, path)
-    value = getattr(holder, name)
+    parent, name = _locate(spec, path)
+    value = getattr(parent, name)
     if isinstance(value, Message) and EFFECTS[path] != EFFECT_REPLACES:
         return value  # clients differ in whether they send an empty placement, for example, or none
-    is_absent = holder.DESCRIPTOR.fields_by_name[name].has_presence and not holder.HasField(name)
+    is_absent = parent.DESCRIPTOR.fields_by_name[name].has_presence and not parent.HasField(name)
     return None if is_absent else value
 
 
@@ -108,15 +108,15 @@ def is_only_tuned(old: ServiceSpec, new: ServiceSpec) -> bool:
 def copy_field(source: Message, target: Message, path: str) -> None:
     """Gives `target` the value that `source` has at a dotted path, or its absence."""
     origin, name = _locate(source, path)
-    holder, _ = _locate(target, path)
-    holder.ClearField(name)
+    parent, _ = _locate(target, path)
+    parent.ClearField(name)
     field = origin.DESCRIPTOR.fields_by_name[name]
     value = getattr(origin, name)
     if field.has_presence and not origin.HasField(name):
         return
     if field.is_repeated:
-        getattr(holder, name).MergeFrom(value)
+        getattr(parent, name).MergeFrom(value)
     elif field.message_type:
-        getattr(holder, name).CopyFrom(value)
+        getattr(parent, name).CopyFrom(value)
     else:
-        setattr(holder, name, value)
+        setattr(parent, name, value)

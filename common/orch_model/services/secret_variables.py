@@ -44,4 +44,4 @@ def data_problem(use: SecretVariable, data: bytes) -> str:
         reason = f"is larger than {defaults.SECRET_VARIABLE_BYTES // defaults.KIB} KiB"
     else:
         return ""
-    return f"the secret {use.secret_name} {reason}, so {use.variable} cannot hold it: mount it as a file"
+    return f"the secret {use.secret_name} {reason}, so {use.variable} cannot contain it: mount it as a file"

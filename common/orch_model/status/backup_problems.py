@@ -96,7 +96,7 @@ def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:
         _about(snapshot, record, "run"),
         summary=f"has {trouble} backup, and {last}",
         cause=record.failure.why or "no backup has finished in time",
-        advice=sentence(record.failure.advice or "run one now, and see what holds it up"),
+        advice=sentence(record.failure.advice or "run one now, and see what blocks it"),
         since_unix_ms=record.failure.since_unix_ms or record.overdue_at_unix_ms,
     )
 

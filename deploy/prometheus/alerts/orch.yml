@@ -132,7 +132,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The backup of {{ $labels.repository }} is overdue"
-          action: "Run orch backup run, and see what holds it up"
+          action: "Run orch backup run, and see what blocks it"
       - alert: OrchBackupDamaged
         expr: max by (repository) (orch_backup_damaged) > 0
         labels: {severity: page}

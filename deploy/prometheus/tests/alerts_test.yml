@@ -205,7 +205,7 @@ tests:
           - exp_labels: {severity: page, repository: volumes/overdue}
             exp_annotations:
               summary: "The backup of volumes/overdue is overdue"
-              action: "Run orch backup run, and see what holds it up"
+              action: "Run orch backup run, and see what blocks it"
       - eval_time: 62m
         alertname: OrchBackupDamaged
         exp_alerts:

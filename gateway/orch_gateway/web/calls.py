@@ -39,7 +39,7 @@ _CALL_S: Final = 0.002
 #: These three are by user, because one can open many pages.
 _cpu_s: Final = RateLimit(defaults.WEB_UI_USER_CPU_PERCENT / 100, 1)
 _turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
-_held_bytes: Final[Counter[str]] = Counter()
+_buffered_bytes: Final[Counter[str]] = Counter()
 
 
 @asynccontextmanager
@@ -124,7 +124,7 @@ class CallServer:
         self._routes = routes
         self._running: dict[int, tuple[Call, asyncio.Task[None]]] = {}
         #: The size of each call's request and of its unread input.
-        self._held: dict[tuple[int, str], int] = {}
+        self._buffered: dict[tuple[int, str], int] = {}
         #: One task writes for all calls. A call that was cancelled in its own write would leave the answer in the
         #: socket's buffer, so a page that never reads could fill the memory.
         self._outbox: asyncio.Queue[bytes] = asyncio.Queue(1)
@@ -167,7 +167,7 @@ class CallServer:
     async def _receive(self, request: Json, size: int) -> None:
         number = request["id"]
         user = self._viewer.principal
-        has_room = _held_bytes[user.name] + size <= defaults.WEB_UI_USER_BYTES
+        has_room = _buffered_bytes[user.name] + size <= defaults.WEB_UI_USER_BYTES
         if running := self._running.get(number):
             call, task = running
             if "input" not in request:
@@ -177,8 +177,8 @@ class CallServer:
                 await self._fail(number, ResourceExhausted("the call was ended", "its input arrived too fast"))
             else:
                 # Earlier input counts until the call has read all of it.
-                unread = 0 if call.inputs.empty() else self._held[number, "input"]
-                self._hold((number, "input"), unread + size)
+                unread = 0 if call.inputs.empty() else self._buffered[number, "input"]
+                self._count_buffered((number, "input"), unread + size)
                 call.inputs.put_nowait(request["input"])
         elif "call" not in request:
             return  # input for a call that has just ended
@@ -190,21 +190,21 @@ class CallServer:
             await self._fail(number, ResourceExhausted("cannot serve the request", why, "try again in a moment"))
         else:
             _cpu_s.charge(user.name, time.monotonic(), _CALL_S)
-            self._hold((number, "call"), size)
+            self._count_buffered((number, "call"), size)
             call = Call(user, self._viewer.client, self._feed, request.get("arguments", {}))
             task = asyncio.create_task(self._serve(number, request["call"], call))
             self._running[number] = call, task
             task.add_done_callback(lambda _: self._forget(number))
 
-    def _hold(self, key: tuple[int, str], size: int) -> None:
-        _held_bytes[self._viewer.principal.name] += size - self._held.pop(key, 0)
+    def _count_buffered(self, key: tuple[int, str], size: int) -> None:
+        _buffered_bytes[self._viewer.principal.name] += size - self._buffered.pop(key, 0)
         if size:
-            self._held[key] = size
+            self._buffered[key] = size
 
     def _forget(self, number: int) -> None:
         del self._running[number]
-        self._hold((number, "call"), 0)
-        self._hold((number, "input"), 0)
+        self._count_buffered((number, "call"), 0)
+        self._count_buffered((number, "input"), 0)
 
     async def _serve(self, number: int, name: str, call: Call) -> None:
         try:

@@ -172,7 +172,7 @@ def _task_totals(services: Iterable[ServiceSpec]) -> Problems:
         yield f"the services have {total} replicas in total and the limit is {defaults.STACK_TASKS}: split the stack"
     elif (size_bytes := sum(count * item.ByteSize() for count, item in counts)) > defaults.TASK_COPIES_BYTES:
         yield (
-            f"the {total} tasks would hold {size_bytes // defaults.MIB} MiB of specifications and the limit is "
+            f"the {total} tasks would have {size_bytes // defaults.MIB} MiB of specifications and the limit is "
             f"{defaults.TASK_COPIES_BYTES // defaults.MIB} MiB: move large values into configs"
         )
 
@@ -329,7 +329,9 @@ def secret(spec: SecretSpec, *, needs_content: bool = True) -> Problems:
         yield "it has no content"
     yield from _template(spec)
     if spec.registry:
-        yield "a secret cannot hold a registry login: upgrade this client, and use orch login or --with-registry-auth"
+        yield (
+            "a secret cannot contain a registry login: upgrade this client, and use orch login or --with-registry-auth"
+        )
 
 
 def _template(spec: SecretSpec | ConfigSpec) -> Problems:

@@ -123,11 +123,11 @@ class CertificateTarget:
 
     def is_met_by(self, node: Node) -> bool:
         """Returns whether a node's certificate is up to date."""
-        held = node.certificate
+        certificate = node.certificate
         return (
-            held.issuer_key_id == self.issuer_key_id
-            and held.roots_digest == self.roots_digest
-            and held.role == certificate_role(node)
+            certificate.issuer_key_id == self.issuer_key_id
+            and certificate.roots_digest == self.roots_digest
+            and certificate.role == certificate_role(node)
         )
 
 

@@ -25,11 +25,11 @@ _SHORTEST_PAUSE_S: Final = 0.02
 _LONGEST_PAUSE_S: Final = defaults.STOP_DELAY_MS / 1000
 _LONGEST_DRAIN_PAUSE_S: Final = _LONGEST_PAUSE_S / 8
 #: While the control loops have a backlog, a broadcast waits until there are this many orders for each session.
-_HELD_ORDERS: Final = 5
+_BATCHED_ORDERS: Final = 5
 #: It waits at most this long for each session, because its cost grows with their number, within these bounds.
-_HOLD_S: Final = 0.01
-_SHORTEST_HOLD_S: Final = 2.5
-_LONGEST_HOLD_S: Final = 10.0
+_DELAY_S: Final = 0.01
+_SHORTEST_DELAY_S: Final = 2.5
+_LONGEST_DELAY_S: Final = 10.0
 
 
 class Broadcaster:
@@ -45,8 +45,8 @@ class Broadcaster:
         self._is_wanted = asyncio.Event()
         self._is_urgent = asyncio.Event()
         self._orders = 0
-        self._may_hold = True
-        #: Clear while a broadcast is held back for more orders.
+        self._may_delay = True
+        #: Clear while a broadcast waits for more orders.
         self._is_ripe = asyncio.Event()
         self._is_ripe.set()
         self._queue: deque[AgentSession] = deque()
@@ -66,17 +66,17 @@ class Broadcaster:
         self._is_wanted.set()
         if is_urgent:
             self._is_urgent.set()
-            self.end_hold()
+            self.end_delay()
 
-    def end_hold(self) -> None:
+    def end_delay(self) -> None:
         """Keeps the next broadcast from waiting for more orders, because nodes lose requests until they have it."""
-        self._may_hold = False
+        self._may_delay = False
         self._is_ripe.set()
 
     def note_backlog(self, has_backlog: bool) -> None:  # noqa: FBT001 -- a callback
         """Notes whether the control loops are in the middle of a large change."""
-        has_few_orders = self._orders < _HELD_ORDERS * len(self._sessions)
-        if has_backlog and has_few_orders and self._may_hold:
+        has_few_orders = self._orders < _BATCHED_ORDERS * len(self._sessions)
+        if has_backlog and has_few_orders and self._may_delay:
             self._is_ripe.clear()
         else:
             self._is_ripe.set()
@@ -102,10 +102,10 @@ class Broadcaster:
                 await self._is_wanted.wait()
                 await asyncio.sleep(_LINGER_S * len(self._sessions))
                 if self._node_ids:
-                    hold_s = min(max(_HOLD_S * len(self._sessions), _SHORTEST_HOLD_S), _LONGEST_HOLD_S)
-                    await wait_for_event(self._is_ripe, hold_s)
+                    delay_s = min(max(_DELAY_S * len(self._sessions), _SHORTEST_DELAY_S), _LONGEST_DELAY_S)
+                    await wait_for_event(self._is_ripe, delay_s)
                 self._orders = 0
-                self._may_hold = True
+                self._may_delay = True
                 self._is_wanted.clear()
                 self._is_urgent.clear()
                 concerned = await prepare()

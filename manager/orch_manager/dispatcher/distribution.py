@@ -177,7 +177,7 @@ class Distributor:
             self.feed.task_changed(task)
         had_traffic = old is not None and gets_traffic(old)
         if had_traffic and (new is None or not gets_traffic(new)):
-            self.broadcaster.end_hold()
+            self.broadcaster.end_delay()
         if _is_draining(new) and not _is_draining(old):
             self._start_drain(task, had_traffic=had_traffic)
         elif new is not None and old is not None and old.desired_state < new.desired_state == task_states.REMOVE:

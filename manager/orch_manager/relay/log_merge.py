@@ -13,11 +13,11 @@ from orch_proto.node_pb2 import LogLine
 
 WINDOW_S: Final = 1.0
 #: The buffer limits, above which the oldest lines are released immediately.
-_HELD_LINES: Final = 10_000
-_HELD_BYTES: Final = 16 << 20
+_BUFFERED_LINES: Final = 10_000
+_BUFFERED_BYTES: Final = 16 << 20
 
 
-class _HeldLine(NamedTuple):
+class _BufferedLine(NamedTuple):
     timestamp_unix_ns: int
     #: Keeps lines with the same timestamp in the order of their arrival.
     sequence: int
@@ -41,13 +41,13 @@ class LineMerger:
         self._now_s = now_s
         self._window_s = window_s
         self._sequence = 0
-        self._held: list[_HeldLine] = []
-        self._held_bytes = 0
+        self._buffered: list[_BufferedLine] = []
+        self._buffered_bytes = 0
 
     @property
     def finished(self) -> bool:
         """Whether all streams have closed and all lines have been taken."""
-        return not self._open and not self._held
+        return not self._open and not self._buffered
 
     def add_stream(self, node_id: str) -> None:
         """Registers a stream from a node."""
@@ -58,9 +58,9 @@ class LineMerger:
         due_s = self._now_s() + self._window_s
         for line in lines:
             self._sequence += 1
-            self._held_bytes += len(line.line)
+            self._buffered_bytes += len(line.line)
             self._newest_ns[node_id] = max(self._newest_ns.get(node_id, 0), line.timestamp_unix_ns)
-            heapq.heappush(self._held, _HeldLine(line.timestamp_unix_ns, self._sequence, due_s, line))
+            heapq.heappush(self._buffered, _BufferedLine(line.timestamp_unix_ns, self._sequence, due_s, line))
 
     def finish(self, node_id: str) -> None:
         """Records that one of a node's streams has closed."""
@@ -70,20 +70,20 @@ class LineMerger:
 
     def wait_s(self) -> float | None:
         """Returns the seconds until `take` releases the next line, or None if the buffer is empty."""
-        if not self._held:
+        if not self._buffered:
             return None
-        return max(0.0, self._held[0].due_s - self._now_s())
+        return max(0.0, self._buffered[0].due_s - self._now_s())
 
     def take(self) -> list[LogLine]:
         """Returns the lines that no open stream can still precede, and those that have waited long enough."""
         lines = []
         now_s = self._now_s()
         passed_ns = min((self._newest_ns.get(node_id, 0) for node_id in self._open), default=math.inf)
-        while self._held:
-            oldest = self._held[0]
+        while self._buffered:
+            oldest = self._buffered[0]
             must_wait = oldest.timestamp_unix_ns > passed_ns and oldest.due_s > now_s
-            if must_wait and len(self._held) <= _HELD_LINES and self._held_bytes <= _HELD_BYTES:
+            if must_wait and len(self._buffered) <= _BUFFERED_LINES and self._buffered_bytes <= _BUFFERED_BYTES:
                 break
-            self._held_bytes -= len(oldest.line.line)
-            lines.append(heapq.heappop(self._held).line)
+            self._buffered_bytes -= len(oldest.line.line)
+            lines.append(heapq.heappop(self._buffered).line)
         return lines

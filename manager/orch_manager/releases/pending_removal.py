@@ -54,18 +54,18 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     ordered = sorted(f"{use}/" for use in new_services)
     reasons: dict[str, str] = {}
     for service in pruned:
-        held = _exclusive_uses(service.spec)
+        in_use = _exclusive_uses(service.spec)
         if has_fallback(service):
-            held |= _exclusive_uses(service.previous.spec)
+            in_use |= _exclusive_uses(service.previous.spec)
         published = {port.published_port for port in service.spec.endpoint.ports}
         if published & {defaults.HTTP_PORT, defaults.HTTPS_PORT}:
-            held.add(_ROUTE_PORTS)
+            in_use.add(_ROUTE_PORTS)
         target = sidecar_target(service.spec.task)
         if pod_revisions.get(target, pod_revision(service)) != pod_revision(service):
-            held.discard(_place_in_pod(target))  # it stays in the old pods, and the new service joins the new ones
+            in_use.discard(_place_in_pod(target))  # it stays in the old pods, and the new service joins the new ones
         if name_of(service) in deserted:
             reasons[service.id] = deserted[name_of(service)]
-        if use := min(_clashes(held, new_services, ordered), default=""):
+        if use := min(_clashes(in_use, new_services, ordered), default=""):
             reasons[service.id] = f"{new_services[use]} takes over {use}"
             for member in pod_services(reader, service):
                 reasons.setdefault(member.id, f"it is in a pod with {name_of(service)}")
@@ -93,9 +93,9 @@ def _present_uses(service: Service | None) -> set[str]:
     return _exclusive_uses(service.previous.spec if has_waiting_revision else service.spec)
 
 
-def _clashes(held: Iterable[str], wanted: Container[str], ordered: Sequence[str]) -> Iterator[str]:
+def _clashes(in_use: Iterable[str], wanted: Container[str], ordered: Sequence[str]) -> Iterator[str]:
     """Yields wanted uses that are held, or are directories above or below one. `ordered` has each with a final "/"."""
-    for use in held:
+    for use in in_use:
         # In sorted order, whatever is in a directory comes right after it. One example is enough.
         index = bisect_left(ordered, f"{use}/")
         if index < len(ordered) and ordered[index].startswith(f"{use}/"):

@@ -22,7 +22,7 @@ _VALIDATION_WINDOW_MS: Final = HOUR_MS + defaults.ACME_ORDER_TIMEOUT_MS
 NEW_ORDERS_WINDOW_MS: Final = 3 * HOUR_MS
 #: The least time between two orders. A new leader repeats an unfinished order after it.
 _SPACING_MS: Final = 5000
-_LONGEST_HOLD_MS: Final = 7 * 24 * HOUR_MS
+_LONGEST_WAIT_MS: Final = 7 * 24 * HOUR_MS
 _CHECK_MS: Final = 6 * HOUR_MS
 
 
@@ -95,7 +95,7 @@ def settle(item: HostCertificate, wanted: Wanted, local_ca: str, sign: Callable[
         # The earlier failures say nothing about the new settings.
         record.settings = wanted.settings
         record.error, record.failures = "", 0
-        record.retry_unix_ms = record.hold_unix_ms = record.check_unix_ms = 0
+        record.retry_unix_ms = record.earliest_order_unix_ms = record.check_unix_ms = 0
     if wanted.secret is not None and item.secret_id != wanted.secret.id:
         try:
             item.pem = read_own_certificate(wanted.secret.spec.data, item.id).pem
@@ -132,15 +132,19 @@ def _forget_the_past(record: AcmeRecord, now_ms: int) -> None:
         recent = [min(each, now_ms) for each in times if now_ms - each < _VALIDATION_WINDOW_MS]
         if recent != times:
             times[:] = recent
-    if max(record.retry_unix_ms, record.hold_unix_ms) > now_ms + _LONGEST_HOLD_MS:  # the clock was ahead
-        record.retry_unix_ms = record.hold_unix_ms = 0
+    if max(record.retry_unix_ms, record.earliest_order_unix_ms) > now_ms + _LONGEST_WAIT_MS:  # the clock was ahead
+        record.retry_unix_ms = record.earliest_order_unix_ms = 0
 
 
 def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted, now_ms: int) -> None:
     """Sets the next attempt to the first time that the back-off and all limits allow."""
     record = item.acme
     limit = ""
-    earliest_ms = [record.retry_unix_ms, record.hold_unix_ms, min(item.meta.created_at_unix_ms or now_ms, now_ms)]
+    earliest_ms = [
+        record.retry_unix_ms,
+        record.earliest_order_unix_ms,
+        min(item.meta.created_at_unix_ms or now_ms, now_ms),
+    ]
     used = sorted([*record.failed_unix_ms, *record.unfinished_unix_ms])
     if len(used) >= defaults.ACME_FAILED_VALIDATIONS:
         earliest_ms.append(used[-defaults.ACME_FAILED_VALIDATIONS] + _VALIDATION_WINDOW_MS)
@@ -186,13 +190,13 @@ def shelve(item: HostCertificate, now_ms: int, *, has_room: bool) -> None:
 def kept_until_ms(record: AcmeRecord) -> int:
     """Returns until when the record of a host without routes matters."""
     limits_ms = [each + _VALIDATION_WINDOW_MS for each in (*record.failed_unix_ms, *record.unfinished_unix_ms)]
-    return max(describe(record.pem).not_after_unix_ms, record.hold_unix_ms, *limits_ms)
+    return max(describe(record.pem).not_after_unix_ms, record.earliest_order_unix_ms, *limits_ms)
 
 
 def begin(record: AcmeRecord, now_ms: int) -> None:
     """Records an order before it starts, so that it counts even if the leader dies."""
     record.unfinished_unix_ms.append(now_ms)
-    record.hold_unix_ms = now_ms + _SPACING_MS
+    record.earliest_order_unix_ms = now_ms + _SPACING_MS
     record.terms_url = record.delay = ""
 
 
@@ -219,7 +223,9 @@ def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) ->
     record.error = error or "the CA's certificate has already expired; check the managers' clocks"
     record.failures += 1
     record.retry_unix_ms = now_ms + delay_ms
-    record.hold_unix_ms = max(record.hold_unix_ms, now_ms + min(outcome.retry_after_ms, _LONGEST_HOLD_MS))
+    record.earliest_order_unix_ms = max(
+        record.earliest_order_unix_ms, now_ms + min(outcome.retry_after_ms, _LONGEST_WAIT_MS)
+    )
 
 
 def finish_check(record: AcmeRecord, outcome: Outcome, now_ms: int) -> None:
@@ -233,5 +239,5 @@ def retry(record: AcmeRecord, now_ms: int) -> None:
     record.retry_unix_ms = 0
     _forget_the_past(record, now_ms)
     is_allowed = len(record.failed_unix_ms) + len(record.unfinished_unix_ms) < defaults.ACME_FAILED_VALIDATIONS
-    if is_allowed and record.hold_unix_ms <= now_ms + _SPACING_MS:
+    if is_allowed and record.earliest_order_unix_ms <= now_ms + _SPACING_MS:
         record.error = ""

@@ -384,7 +384,10 @@ def _is_order_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
 def _is_check_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
     """Returns whether to ask the CA when to renew."""
     record = item.acme
-    return decisions.is_renewal(record, wanted.directory) and max(record.check_unix_ms, record.hold_unix_ms) <= now_ms
+    return (
+        decisions.is_renewal(record, wanted.directory)
+        and max(record.check_unix_ms, record.earliest_order_unix_ms) <= now_ms
+    )
 
 
 def _certificate_id(services: Sequence[Service], host: str) -> str:

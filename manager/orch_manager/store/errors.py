@@ -32,13 +32,13 @@ class DuplicateId(TransactionError):
 class NameTaken(TransactionError):
     """Another object of the same kind has this name."""
 
-    def __init__(self, kind: str, name: str, holder_id: str) -> None:
+    def __init__(self, kind: str, name: str, existing_id: str) -> None:
         self.kind = kind
         self.name = name
         #: The ID of that object.
-        self.holder_id = holder_id
+        self.existing_id = existing_id
         super().__init__(
-            f"cannot name a {kind} {name!r}: {kind} {holder_id} has this name; "
+            f"cannot name a {kind} {name!r}: {kind} {existing_id} has this name; "
             f"choose another name, or remove that {kind} first"
         )
 

@@ -346,7 +346,7 @@ BACKUPS_AT_ONCE: Final = _group.add(
     "nodes that save volumes at once", 4, "count", "limit", "they share the target's bandwidth"
 )
 BACKUP_TURN_MS: Final = _group.add(
-    "time for which a backup holds up other nodes or the state", 600_000, "ms", "limit", "it then continues beside them"
+    "time for which a backup delays other nodes or the state", 600_000, "ms", "limit", "it then continues beside them"
 )
 BACKUP_STALL_MS: Final = _group.add(
     "step of a backup without progress", 3_600_000, "ms", "limit", "listing millions of files shows none"

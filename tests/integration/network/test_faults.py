@@ -13,7 +13,7 @@ from support.paths import TESTS
 
 pytestmark = pytest.mark.slow
 
-_TASK_SPEC_EFFECTS = TESTS / "support/network/faults.py"
+_SCRIPT = TESTS / "support/network/faults.py"
 
 
 @pytest.mark.parametrize("step", [151, pytest.param(1, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
@@ -22,7 +22,7 @@ def test_reconciliation_recovers_from_any_fault(step: int) -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root (network namespaces)")
     process = subprocess.run(
-        [sys.executable, str(_TASK_SPEC_EFFECTS), "--step", str(step)], capture_output=True, text=True, check=False
+        [sys.executable, str(_SCRIPT), "--step", str(step)], capture_output=True, text=True, check=False
     )
     assert process.returncode == 0, process.stderr
     outcome = json.loads(process.stdout)

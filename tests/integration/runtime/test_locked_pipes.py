@@ -29,7 +29,7 @@ from support.runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 pytestmark = pytest.mark.slow
 
 _NAME = f"lock{os.getpid()}"
-_TASK_SPEC_EFFECTS = f"/{_NAME}"
+_EXECUTABLE = f"/{_NAME}"
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def _assert_node_works(node: RuntimeNode) -> None:
 def test_locked_output(own_node: RuntimeNode, layer: str, victim: str) -> None:
     """The node works, also after a crash, and what the program sends in the end is logged."""
     with own_node.client() as client:
-        state = client.run(own_node.plan([_TASK_SPEC_EFFECTS, "1"], lower=[layer]))
+        state = client.run(own_node.plan([_EXECUTABLE, "1"], lower=[layer]))
     _assert_node_works(own_node)
     if victim == "supervisor":
         kill_and_wait(own_node.pids()["supervisor"])
@@ -97,7 +97,7 @@ def test_a_lock_that_outlives_its_container(own_node: RuntimeNode, layer: str, n
         pidfd = pidfd_open(state.pid)
         shared = ctypes.CDLL(None).syscall(438, pidfd, number, 0)  # pidfd_getfd
         os.write(shared, b"x")
-        holder = subprocess.Popen([layer + _TASK_SPEC_EFFECTS, str(number)], stdin=shared, stdout=shared)
+        holder = subprocess.Popen([layer + _EXECUTABLE, str(number)], stdin=shared, stdout=shared)
         os.close(shared)
         os.close(pidfd)
         wait_for(_holders, "the lock")
@@ -116,7 +116,7 @@ def test_a_copy_from_a_locked_pipe_stops_only_its_thread(layer: str) -> None:
         "thread = threading.Thread(target=tee, args=(0, os.pipe()[1], 1)); thread.start(); thread.join(0.2)\n"
         "print(thread.is_alive(), flush=True)"
     )
-    with subprocess.Popen([layer + _TASK_SPEC_EFFECTS, "1"], stdout=subprocess.PIPE) as holder:
+    with subprocess.Popen([layer + _EXECUTABLE, "1"], stdout=subprocess.PIPE) as holder:
         wait_for(_holders, "the lock")
         with subprocess.Popen([sys.executable, "-c", script], stdin=holder.stdout, stdout=subprocess.PIPE) as server:
             assert server.stdout is not None
@@ -129,8 +129,8 @@ def test_a_check_that_locks_its_output_times_out(own_node: RuntimeNode, layer: s
     """Health checks and hooks end although the lock is held, even by a process that they leave behind."""
     with own_node.client() as client:
         state = client.run(own_node.plan(["sleep", "60"], lower=[layer]))
-        assert client.call("exec", id=state.id, args=[_TASK_SPEC_EFFECTS, "1"], timeout_ms=300, reap=True)["timed_out"]
-        assert client.exec(state.id, ["sh", "-c", f"{_TASK_SPEC_EFFECTS} 1 & sleep 0.3"]).exit_code == 0
+        assert client.call("exec", id=state.id, args=[_EXECUTABLE, "1"], timeout_ms=300, reap=True)["timed_out"]
+        assert client.exec(state.id, ["sh", "-c", f"{_EXECUTABLE} 1 & sleep 0.3"]).exit_code == 0
     _assert_node_works(own_node)
 
 
@@ -148,7 +148,7 @@ def test_a_command_that_locks_a_stream(own_node: RuntimeNode, layer: str, number
         return calls.RelayInput(detach=True)
 
     async def run() -> None:
-        call = calls.ExecCall(task_id=state.id, command=[_TASK_SPEC_EFFECTS, str(number)], interactive=True)
+        call = calls.ExecCall(task_id=state.id, command=[_EXECUTABLE, str(number)], interactive=True)
         async with SupervisorConnection(own_node.root / "runtime.sock") as supervisor:
             await Command(call, AsyncMock(next_input=next_input), supervisor, lambda *_: None).run()
 
@@ -161,7 +161,7 @@ def test_a_build_step_that_locks_its_output_times_out(own_node: RuntimeNode, lay
     upper, work = own_node.directory / "upper", own_node.directory / "work"
     upper.mkdir()
     work.mkdir()
-    arguments = ("/bin/sh", "-c", f"{_TASK_SPEC_EFFECTS} 1; : > /went-on")
+    arguments = ("/bin/sh", "-c", f"{_EXECUTABLE} 1; : > /went-on")
     command = StepCommand((layer, str(own_node.rootfs)), str(upper), str(work), arguments, (), "/", "")
     with pytest.raises(BuildError, match="was stopped after"):
         RuntimeStepRunner(str(own_node.root / "runtime.sock"), timeout_s=0.5).run(command, lambda *_, **__: None)

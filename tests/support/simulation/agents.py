@@ -307,8 +307,8 @@ class SimulatedAgent:
                     return
                 await asyncio.sleep(self.behaviour.step_s)
                 continue
-            is_held = local.task.desired_state < task_states.RUNNING or not pod.may_start
-            if local.state >= task_states.READY and is_held:
+            must_wait = local.task.desired_state < task_states.RUNNING or not pod.may_start
+            if local.state >= task_states.READY and must_wait:
                 await asyncio.sleep(0.02)
                 continue
             broken = self.behaviour.broken_env in local.task.spec.container.env

@@ -95,7 +95,7 @@ def test_tls_listener_of_a_manager_is_not_disturbed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """Renewed connections to a gRPC port with connection limits raise no suspicion and log nothing."""
-    monkeypatch.setattr(exit_watch, "_HOLD_S", 0.02)
+    monkeypatch.setattr(exit_watch, "_CONNECTION_LIFETIME_S", 0.02)
 
     async def body() -> None:
         address, accepted = Address("127.0.0.1", free_ports()), []

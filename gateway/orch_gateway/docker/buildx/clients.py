@@ -51,7 +51,7 @@ class BuildxClient:
         key = (action, tagged_name(name))
         return next((repeats.pop(key) for repeats in self._pushed.values() if key in repeats), 0)
 
-    async def hold_session(self, headers: Mapping[str, str], tunnel: tunnels.Tunnel) -> None:
+    async def serve_session(self, headers: Mapping[str, str], tunnel: tunnels.Tunnel) -> None:
         """Offers a session to this client's builds until it ends.
 
         Raises:

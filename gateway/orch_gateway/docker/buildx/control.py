@@ -100,7 +100,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         if name not in self._methods:
             return grpc.StatusCode.UNIMPLEMENTED, str(unsupported(f"the call {name.rpartition('/')[2]}"))
         try:
-            with self._client.limits.calls.holding(1):
+            with self._client.limits.calls.reserving(1):
                 await self._call(self._methods[name], context)
         except OrchError as error:
             return grpc.StatusCode.UNKNOWN, str(error)  # buildx prints any other code in front of the message
@@ -124,7 +124,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
             data = await context.read()
         if not isinstance(data, bytes):
             raise InvalidArgument("cannot serve buildx", "its call has no request")
-        with self._client.limits.memory_bytes.holding(_PARSED_SIZE_FACTOR * len(data)):
+        with self._client.limits.memory_bytes.reserving(_PARSED_SIZE_FACTOR * len(data)):
             try:
                 request = method.request.FromString(data)
             except DecodeError as error:
@@ -199,7 +199,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         async def write(data: bytes) -> None:
             await context.write(buildkit.BytesMessage(data=data))
 
-        await self._client.hold_session(_headers(context), Tunnel(read, write))
+        await self._client.serve_session(_headers(context), Tunnel(read, write))
 
     async def _disk_usage(self, request: buildkit.DiskUsageRequest, _context: _Context) -> buildkit.DiskUsageResponse:
         if any(request.filter) or request.age_limit:

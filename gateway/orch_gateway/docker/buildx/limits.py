@@ -28,7 +28,7 @@ class Budget:
         self._left += amount
 
     @contextmanager
-    def holding(self, amount: int) -> Iterator[None]:
+    def reserving(self, amount: int) -> Iterator[None]:
         """Takes a part during the block."""
         self.take(amount)
         try:

@@ -35,11 +35,11 @@ async def open_session(request: ApiRequest) -> web.StreamResponse:
     """Takes a connection on which buildx serves its files and credentials."""
     client = buildx_client(request)
 
-    async def hold(connection: HijackedConnection) -> None:
-        await client.hold_session(request.http.headers, _tunnel(connection))
+    async def serve(connection: HijackedConnection) -> None:
+        await client.serve_session(request.http.headers, _tunnel(connection))
 
-    with client.limits.calls.holding(1):
-        return await hijack(request, hold, tty=True)
+    with client.limits.calls.reserving(1):
+        return await hijack(request, serve, tty=True)
 
 
 def _tunnel(connection: HijackedConnection) -> tunnels.Tunnel:

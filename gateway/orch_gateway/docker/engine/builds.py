@@ -132,7 +132,7 @@ async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | 
     is_quiet = request.flag("q")
     ignored = [name for name in _IGNORED.split() if request.flag(name)]
     warnings = [f"[Warning] the option {name} has no effect on orch's builder\n" for name in ignored]
-    held = deque(warnings, _QUIET_LINES)
+    buffered = deque(warnings, _QUIET_LINES)
     has_started = False
     try:
         async with aclosing(_events(request, build)) as events:
@@ -141,13 +141,13 @@ async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | 
                     image_id = event.image_id
                 elif event.kind in _LINES:
                     has_started = True
-                    held.append(_LINES[event.kind].format(event.text))
+                    buffered.append(_LINES[event.kind].format(event.text))
                     yield None  # sends the headers, even for a quiet build
-                    while held and not is_quiet:
-                        yield {"stream": held.popleft()}
+                    while buffered and not is_quiet:
+                        yield {"stream": buffered.popleft()}
     except OrchError:
         if has_started:  # Otherwise a line would send the headers, and the error could not set the status.
-            for line in held:
+            for line in buffered:
                 yield {"stream": line}
         raise
     if is_quiet:

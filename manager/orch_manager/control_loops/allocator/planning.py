@@ -376,8 +376,8 @@ class TakenAddresses:
                 continue
             if not is_stopped_container(self._reader, service):
                 uses += [(address, service.id, f"the fixed address of {mention(service.spec)}") for address in fixed]
-            held = self._task_addresses(service.id, network_id)
-            uses += [(address, service.id, f"in use by a task of {name}") for address in held]
+            task_addresses = self._task_addresses(service.id, network_id)
+            uses += [(address, service.id, f"in use by a task of {name}") for address in task_addresses]
         found: dict[str, list[tuple[str, str]]] = {}
         for address, owner_id, use in uses:
             found.setdefault(address.partition("/")[0], []).append((owner_id, use))

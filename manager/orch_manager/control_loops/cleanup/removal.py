@@ -43,7 +43,7 @@ class RemovalLoop:
         #: For each service that is being removed, the ID of one task that it had at the last look.
         self._last_tasks: dict[str, str] = {}
         #: For each marked object that the last scan has kept, the ID of one service or task that still needs it.
-        self._holders: set[str] = set()
+        self._dependent_ids: set[str] = set()
         #: The names of the removed nodes whose copies of volumes have yet to be dealt with, by ID.
         self._removed_nodes: dict[str, str] = {}
 
@@ -56,7 +56,7 @@ class RemovalLoop:
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Schedules a scan when an object is marked for removal, or when what has kept one changes."""
-        self._dirty |= object_id in self._holders
+        self._dirty |= object_id in self._dependent_ids
         if isinstance(old, Task) and new is None:
             self._services[old.service_id] = None
         elif isinstance(new, Service) and new.pending_delete:
@@ -88,14 +88,14 @@ class RemovalLoop:
         if not self._dirty or not transaction.has_room():
             return None
         self._dirty = False
-        self._holders = set()
+        self._dependent_ids = set()
         self._drop_unused(transaction)
         self._drop_ingress(transaction)
         for stack in transaction.all(Stack):
             if not stack.pending_delete:
                 continue
             if services := transaction.find(Service, stack_id=stack.id):
-                self._holders.add(services[-1].id)
+                self._dependent_ids.add(services[-1].id)
                 attempt(stack, self._mark_services, transaction, services)
             else:
                 attempt(stack, self._remove_rest, transaction, stack)
@@ -140,9 +140,9 @@ class RemovalLoop:
                     transaction.stage_delete(VolumeCopy, copy.id)
         self._removed_nodes.clear()
 
-    def _delete_unless_held(self, transaction: Transaction, item: StoreObject, holder_id: str | None) -> None:
-        if holder_id:
-            self._holders.add(holder_id)
+    def _delete_unless_used(self, transaction: Transaction, item: StoreObject, dependent_id: str | None) -> None:
+        if dependent_id:
+            self._dependent_ids.add(dependent_id)
         elif transaction.can_stage(type(item), item.id):
             attempt(item, transaction.stage_delete, type(item), item.id)
         else:
@@ -158,12 +158,12 @@ class RemovalLoop:
         for_rollback = {item.id for item in old if not _was_removed(item)}
         dependents = _dependents(transaction, {item.id for item in marked}, for_rollback) if marked else {}
         for item in marked:
-            self._delete_unless_held(transaction, item, dependents.get(item.id))
+            self._delete_unless_used(transaction, item, dependents.get(item.id))
 
     def _drop_ingress(self, transaction: Transaction) -> None:
         """Releases the subnet of the ingress network once no service or task uses it."""
         if (network := find_ingress(transaction)) is not None:
-            self._delete_unless_held(transaction, network, _ingress_dependent(transaction))
+            self._delete_unless_used(transaction, network, _ingress_dependent(transaction))
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
         """Deletes a stack with its logins, networks, secrets and configs. Volumes are kept: they hold user data."""
@@ -182,7 +182,7 @@ class RemovalLoop:
                     self._dirty = True
                     return
                 retained |= item.id in dependents
-                self._delete_unless_held(transaction, item, dependents.get(item.id))
+                self._delete_unless_used(transaction, item, dependents.get(item.id))
         if not _mark_copies(transaction, stack):
             self._dirty = True
             return

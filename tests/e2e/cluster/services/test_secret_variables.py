@@ -75,5 +75,5 @@ def test_the_manager_refuses_what_no_variable_can_hold(playground: Playground, t
     (tmp_path / "binary").write_bytes(b"a\0b")
     playground.orch("secret", "create", "binary", str(tmp_path / "binary"))
     refused = playground.orch("run", "--secret", "binary,type=env,target=KEY", "test:1", "true", ok=False)
-    assert "the secret binary contains a NUL byte, so KEY cannot hold it" in refused.stderr
+    assert "the secret binary contains a NUL byte, so KEY cannot contain it" in refused.stderr
     playground.orch("secret", "rm", "binary")

@@ -15,19 +15,19 @@ from orch_proto import options_pb2
 from orch_proto.options_pb2 import EFFECT_IN_PLACE, EFFECT_REPLACES
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP
-from support.request_fields import field_paths, holder_of, is_map
+from support.request_fields import field_paths, is_map, parent_of
 
 
-def fill(holder: Any, field: Any) -> None:
-    value, sample = getattr(holder, field.name), "x" if field.type == field.TYPE_STRING else 1
+def fill(parent: Any, field: Any) -> None:
+    value, sample = getattr(parent, field.name), "x" if field.type == field.TYPE_STRING else 1
     if is_map(field):
         value["key"] = "x"
     elif field.is_repeated:
         value.append(sample)
     elif field.enum_type:
-        setattr(holder, field.name, field.enum_type.values[-1].number)
+        setattr(parent, field.name, field.enum_type.values[-1].number)
     else:
-        setattr(holder, field.name, True if field.type == field.TYPE_BOOL else sample)
+        setattr(parent, field.name, True if field.type == field.TYPE_BOOL else sample)
 
 
 def test_every_value_has_the_effect_that_is_declared_for_it() -> None:
@@ -37,8 +37,8 @@ def test_every_value_has_the_effect_that_is_declared_for_it() -> None:
         if path[-1].message_type and not is_map(path[-1]):
             continue
         old, new, name = ServiceSpec(), ServiceSpec(), path[-1].full_name
-        holder_of(old, path)
-        fill(holder_of(new, path), path[-1])
+        parent_of(old, path)
+        fill(parent_of(new, path), path[-1])
         declared = (field.GetOptions().Extensions[options_pb2.effect] for field in reversed(path))
         ((part, effect),) = effects.changes(old, new).items()
         assert effect == next(filter(None, declared), EFFECT_REPLACES), name

@@ -216,7 +216,7 @@ def test_names_are_unique_within_a_kind(bench: StoreBench, kind: type[Named]) ->
         await store.update(create(give_name(kind(id="a"), "one"), give_name(kind(id="b"), "two")), reason="test")
         with pytest.raises(NameTaken, match="a has this name") as caught:
             await store.update(create(give_name(kind(id="c"), "one")), reason="test")
-        assert caught.value.holder_id == "a"
+        assert caught.value.existing_id == "a"
         with pytest.raises(NameTaken):
             await store.update(rename, reason="test")
         await store.update(swap, reason="test")

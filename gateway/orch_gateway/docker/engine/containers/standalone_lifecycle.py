@@ -79,12 +79,12 @@ async def create(request: ApiRequest) -> web.Response:
 
 async def _name_conflict(backend: Backend, name: str) -> ApiError:
     """Returns the error for a name that is taken. Clients look for the start of Docker's message."""
-    holder = "a service"
+    used_by = "a service"
     with suppress(OrchError):
         if key := await backend.client.containers.find_id(name):
-            holder = f'container "{docker_id(key)}"'
+            used_by = f'container "{docker_id(key)}"'
     advice = "Remove or rename it, or choose another name."
-    return ApiError(409, f'Conflict. The container name "/{name}" is already in use by {holder}. {advice}')
+    return ApiError(409, f'Conflict. The container name "/{name}" is already in use by {used_by}. {advice}')
 
 
 async def _rename(request: ApiRequest, container: Container) -> web.Response:
