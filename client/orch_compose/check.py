@@ -12,6 +12,7 @@ from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report
 from orch_model.ingress.options import ROUTE_OPTIONS
+from orch_model.renamed_keys import check_one_name_each, current_key
 from orch_support.text import did_you_mean
 
 _SHAPE_NAMES = {
@@ -41,9 +42,13 @@ def check_file(root: MapNode, report: Report) -> None:
 
 def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
     """Checks a mapping recursively."""
+    try:
+        check_one_name_each(node.entries, table)
+    except ValueError as error:
+        report.error(node.mark, path, str(error))
     for key, value in node.entries.items():
         where = f"{path}.{key}" if path else key
-        attribute = find(table, key)
+        attribute = find(table, current_key(key, table))
         mark = node.mark_of(key)
         if attribute is None:
             report.error(mark, where, "the key is unknown", "Compose has no such attribute here", _advice(key, table))
@@ -56,11 +61,11 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
 
 def _advice(key: str, table: Table) -> str:
     """Says what to do about a key that the table lacks."""
-    if key in X_ORCH:
+    if current_key(key, X_ORCH) in X_ORCH:
         return "move it to the service's x-orch"
     if key in VOLUME_X_ORCH:
         return "move it to the x-orch of a volume in the top-level `volumes:`"
-    if table is X_ORCH and key in ROUTE_OPTIONS:
+    if table is X_ORCH and current_key(key, ROUTE_OPTIONS) in ROUTE_OPTIONS:
         return f"move it into a route: routes: [{{host: shop.example.com, {key}: ...}}]"
     if table is HEALTHCHECK and key in PORT_CHECK:
         return "move it to x-orch.healthcheck"

@@ -51,7 +51,7 @@ def _drop_reset(node: MapNode) -> MapNode:
     for key, value in node.entries.items():
         if value.tag != RESET:
             entries[key] = _unmerged(value)
-    return MapNode(entries, node.mark, node.key_marks)
+    return MapNode(entries, node.mark, node.key_marks, written_as=node.written_as)
 
 
 def _unmerged(node: Node) -> Node:

@@ -140,4 +140,4 @@ def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
 def change_entries(node: MapNode, changes: dict[str, Callable[[Node], Node]]) -> MapNode:
     """Returns a copy of the mapping with each function of ``changes`` applied to the value of its key."""
     entries = {key: changes[key](value) if key in changes else value for key, value in node.entries.items()}
-    return MapNode(entries, node.mark, node.key_marks, node.tag)
+    return replace(node, entries=entries)

@@ -13,7 +13,7 @@ INTERNAL_FIELDS: Final = frozenset(
         "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
         "secret_id", "config_id", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
         "pod_revision", "image_platforms",
-        "certificate_id", "passwords_id", "team_constraints",
+        "certificate_id", "basic_auth_id", "team_constraints",
     )
 )  # fmt: skip
 #: The keys that are the same in every message.

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
 from orch_model.ingress.one_line import hosts_with_other_access_rules, set_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
+from orch_model.renamed_keys import current_key
 from orch_model.services.port_checks import set_port_check
 from orch_model.volumes.policies import misspelt_labels
 from orch_model.x_orch_syntax import (
@@ -299,7 +300,7 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
         yield f"{host} has other access rules than the label {routes_label} says: {advice}"
     for label in sorted(on_service | on_container):
         option = re.fullmatch(r"orch\.(?:routes?\.)?(\w+)", label)
-        if option and option[1] in ROUTE_OPTIONS:
+        if option and current_key(option[1], ROUTE_OPTIONS) in ROUTE_OPTIONS:
             yield f"{label} has no effect: write the service label {routes_label}=HOST,{option[1]}=VALUE"
             continue
         for meant in _similar_settings(label):

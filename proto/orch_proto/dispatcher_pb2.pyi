@@ -1796,46 +1796,46 @@ Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
 
 @_typing.final
 class AssignedAccessRules(_message.Message):
-    """A Guard as a node applies it."""
+    """A host's AccessRules as a node applies them."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    ALLOW_FIELD_NUMBER: _builtins.int
+    ALLOW_IPS_FIELD_NUMBER: _builtins.int
     PASSWORD_SALT_FIELD_NUMBER: _builtins.int
     PASSWORD_DIGESTS_FIELD_NUMBER: _builtins.int
-    LOGIN_FIELD_NUMBER: _builtins.int
+    FORWARD_AUTH_FIELD_NUMBER: _builtins.int
     LOGIN_OWNER_FIELD_NUMBER: _builtins.int
-    PUBLIC_FIELD_NUMBER: _builtins.int
+    PUBLIC_PATHS_FIELD_NUMBER: _builtins.int
     LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     password_salt: _builtins.str
     """Letters and digits. If it is set, a request needs a password, even if there are no digests."""
-    login: _builtins.str
+    forward_auth: _builtins.str
     login_owner: _builtins.str
     """Only a service with this `route_owner` is asked."""
     login_route_path: _builtins.str
     """No route with a shorter path is asked."""
     @_builtins.property
-    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def allow_ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def password_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Each is the SHA-256 of the salt followed by the Base64 form of NAME:PASSWORD."""
 
     @_builtins.property
-    def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def public_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        allow: _abc.Iterable[_builtins.str] | None = ...,
+        allow_ips: _abc.Iterable[_builtins.str] | None = ...,
         password_salt: _builtins.str = ...,
         password_digests: _abc.Iterable[_builtins.bytes] | None = ...,
-        login: _builtins.str = ...,
+        forward_auth: _builtins.str = ...,
         login_owner: _builtins.str = ...,
-        public: _abc.Iterable[_builtins.str] | None = ...,
+        public_paths: _abc.Iterable[_builtins.str] | None = ...,
         login_route_path: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "login", b"login", "login_owner", b"login_owner", "login_route_path", b"login_route_path", "password_digests", b"password_digests", "password_salt", b"password_salt", "public", b"public"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_ips", b"allow_ips", "forward_auth", b"forward_auth", "login_owner", b"login_owner", "login_route_path", b"login_route_path", "password_digests", b"password_digests", "password_salt", b"password_salt", "public_paths", b"public_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1480,9 +1480,9 @@ class HostAccessRules(_message.Message):
     LOGIN_OWNER_FIELD_NUMBER: _builtins.int
     LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     login_owner: _builtins.str
-    """Identifies the stack or service that may answer `rules.login`."""
+    """Identifies the stack or service that may answer `access_rules.forward_auth`."""
     login_route_path: _builtins.str
-    """The path of the route that `rules.login` has led to. No route with a shorter one may answer it."""
+    """The path of the route that `access_rules.forward_auth` has led to. No route with a shorter one may answer it."""
     @_builtins.property
     def access_rules(self) -> _types_pb2.AccessRules: ...
     def __init__(

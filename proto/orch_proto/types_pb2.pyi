@@ -1407,36 +1407,36 @@ class AccessRules(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    ALLOW_FIELD_NUMBER: _builtins.int
-    PASSWORDS_FIELD_NUMBER: _builtins.int
-    PASSWORDS_ID_FIELD_NUMBER: _builtins.int
-    LOGIN_FIELD_NUMBER: _builtins.int
-    PUBLIC_FIELD_NUMBER: _builtins.int
-    passwords: _builtins.str
+    ALLOW_IPS_FIELD_NUMBER: _builtins.int
+    BASIC_AUTH_FIELD_NUMBER: _builtins.int
+    BASIC_AUTH_ID_FIELD_NUMBER: _builtins.int
+    FORWARD_AUTH_FIELD_NUMBER: _builtins.int
+    PUBLIC_PATHS_FIELD_NUMBER: _builtins.int
+    basic_auth: _builtins.str
     """The name and ID of a secret with NAME:PASSWORD lines."""
-    passwords_id: _builtins.str
-    login: _builtins.str
+    basic_auth_id: _builtins.str
+    forward_auth: _builtins.str
     """The routed host and path that is asked about each request, such as "auth.example.com/verify"."""
     @_builtins.property
-    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def allow_ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The clients' addresses, in CIDR notation."""
 
     @_builtins.property
-    def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def public_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Paths such as "/hooks", each with all below it."""
 
     def __init__(
         self,
         *,
-        allow: _abc.Iterable[_builtins.str] | None = ...,
-        passwords: _builtins.str = ...,
-        passwords_id: _builtins.str = ...,
-        login: _builtins.str = ...,
-        public: _abc.Iterable[_builtins.str] | None = ...,
+        allow_ips: _abc.Iterable[_builtins.str] | None = ...,
+        basic_auth: _builtins.str = ...,
+        basic_auth_id: _builtins.str = ...,
+        forward_auth: _builtins.str = ...,
+        public_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "login", b"login", "passwords", b"passwords", "passwords_id", b"passwords_id", "public", b"public"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_ips", b"allow_ips", "basic_auth", b"basic_auth", "basic_auth_id", b"basic_auth_id", "forward_auth", b"forward_auth", "public_paths", b"public_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -219,9 +219,9 @@ def access_rules(lab: Lab, rounds: int) -> None:
     playground = lab.playground
     kinds: dict[str, dict[str, object]] = {
         "open": {},
-        "allow": {"allow": [str(ip_network(f"{playground.node.address}/16", strict=False))]},
-        "passwords": {"passwords": "users"},
-        "login": {"login": "open.example.com/verify"},
+        "allow_ips": {"allow_ips": [str(ip_network(f"{playground.node.address}/16", strict=False))]},
+        "basic_auth": {"basic_auth": "users"},
+        "forward_auth": {"forward_auth": "open.example.com/verify"},
     }
     web = service(*({"host": f"{kind}.example.com", **rules} for kind, rules in kinds.items())) | placed_on(1)
     secrets = {"users": {"file": playground.file(f"{ACCOUNT}\n")}}

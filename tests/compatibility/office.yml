@@ -17,7 +17,7 @@ services:
       stop_delay: 0s
       canary: {replicas: 1, promote_after: 1h}
       routes:
-        - {host: wiki.localhost, port: 80, passwords: staff, allow: [172.31.249.0/24], public: [/hooks], sticky: true, hsts: 30d}
+        - {host: wiki.localhost, port: 80, basic_auth: staff, allow_ips: [172.31.249.0/24], public_paths: [/hooks], sticky: true, hsts: 30d}
   ledger:
     <<: *task
     volumes: [*busybox, "ledger:/data"]
@@ -25,7 +25,7 @@ services:
     <<: *task
     x-orch:
       stop_delay: 0s
-      routes: [{host: archive.localhost, port: 80, protocol: h2c, login: wiki.localhost/verify}]
+      routes: [{host: archive.localhost, port: 80, protocol: h2c, forward_auth: wiki.localhost/verify}]
 
 volumes:
   ledger:

@@ -307,7 +307,10 @@ TARGETS = {
     "routes": Target(
         text(routes),
         ValueError,
-        [b"a.test,allow=10.0.0.0/8,allow=::1,login=b.test/v?a=%2C,public=/x,hsts=1d b.test/x,protocol=h2c"],
+        [
+            b"a.test,allow_ips=10.0.0.0/8,allow_ips=::1,forward_auth=b.test/v?a=%2C,public_paths=/x,hsts=1d",
+            b"a.test,allow=::1,passwords=users b.test/x,protocol=h2c",
+        ],
         runs=300,
     ),
     "passwords": Target(passwords.parse_passwords, ValueError, [b"\xef\xbb\xbf# staff\r\nann:a:b\n\nbob:$2y\n"]),

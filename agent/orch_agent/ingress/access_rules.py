@@ -39,7 +39,7 @@ def rules_id(service: ServiceEndpoints, host: str) -> str:
 
 def of_service(service: ServiceEndpoints) -> str:
     """Returns the value of `RouteEntry.service_protection`."""
-    if any(rules.login for rules in service.protected_hosts.values()):
+    if any(rules.forward_auth for rules in service.protected_hosts.values()):
         return HAS_FORWARD_AUTH
     return _HAS_ACCESS_RULES if service.protected_hosts else ""
 
@@ -57,30 +57,38 @@ def main_key(name: str) -> str:
 def entries(name: str, rules: AssignedAccessRules) -> dict[str, str]:
     """Returns the entries of a host's access rules, with the main one last. Rules that are not valid have none."""
     try:
-        keys = [f"allow/{prefix}" for text in rules.allow for prefix in _address_prefixes(text)]
+        keys = [f"allow/{prefix}" for text in rules.allow_ips for prefix in _address_prefixes(text)]
     except ValueError:
         return {}
     if not _is_valid(rules):
         return {}
     keys += [f"password/{digest.hex().upper()}" for digest in rules.password_digests]
-    keys += [f"public{path}/" for path in rules.public]
+    keys += [f"public{path}/" for path in rules.public_paths]
     login_owner = owner_digest(rules.login_owner) if rules.login_owner else "nobody"
-    parts = ("allow" if rules.allow else "", rules.password_salt, rules.login, login_owner, rules.login_route_path)
+    parts = (
+        "allow" if rules.allow_ips else "",
+        rules.password_salt,
+        rules.forward_auth,
+        login_owner,
+        rules.login_route_path,
+    )
     return {f"{name}/{key}": "on" for key in keys} | {main_key(name): ":".join(parts)}
 
 
 def _is_valid(rules: AssignedAccessRules) -> bool:
-    if rules.login and not is_valid_login(rules.login):
+    if rules.forward_auth and not is_valid_login(rules.forward_auth):
         return False
     if rules.password_digests and not rules.password_salt:
         return False
     return (
-        bool(rules.allow or rules.password_salt or rules.login)
+        bool(rules.allow_ips or rules.password_salt or rules.forward_auth)
         and _SALT.fullmatch(rules.password_salt) is not None
         and all(len(digest) == _DIGEST_BYTES for digest in rules.password_digests)
-        and all(map(is_valid_path, (rules.login_route_path, *rules.public)))
-        and all(len(each) <= MAX_PATH_LENGTH for each in (rules.login, rules.login_route_path, *rules.public))
-        and "" not in rules.public
+        and all(map(is_valid_path, (rules.login_route_path, *rules.public_paths)))
+        and all(
+            len(each) <= MAX_PATH_LENGTH for each in (rules.forward_auth, rules.login_route_path, *rules.public_paths)
+        )
+        and "" not in rules.public_paths
     )
 
 

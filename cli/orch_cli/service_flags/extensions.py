@@ -35,7 +35,7 @@ EXTENSION_FLAGS: Final = (
         "--route",
         "routes",
         _ROUTES,
-        f"an HTTPS route to the service; its keys are {_ROUTE_KEYS}; repeat allow or public for a list",
+        f"an HTTPS route to the service; its keys are {_ROUTE_KEYS}; repeat allow_ips or public_paths for a list",
         section=NETWORK_SECTION,
     ),
     *(_flag_of(setting) for setting in SETTINGS.values() if isinstance(setting.syntax, Syntax)),

@@ -61,7 +61,7 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
             option.store(route, _secret_name(view, name, project))
         else:
             option.store(route, option.syntax.read(view, name))
-    if route.access_rules.passwords:
+    if route.access_rules.basic_auth:
         _check_passwords(view, project)
     if len(view.report.problems) == errors:  # otherwise, its lists may lack items
         _check_limits(view, route)
@@ -100,14 +100,14 @@ def _secret_name(view: MappingView, option: str, project: Project) -> str | None
 
 def _check_passwords(view: MappingView, project: Project) -> None:
     """Checks a secret whose content is at hand. The managers check the others."""
-    key = view.text("passwords") or ""
+    key = view.text("basic_auth") or ""
     data = project.secret_data.get(key, KEPT_DATA)
     if data == KEPT_DATA:
         return
     try:
         parse_passwords(data)
     except ValueError as error:
-        view.error("passwords", f"the secret {key} is not valid", str(error))
+        view.error("basic_auth", f"the secret {key} is not valid", str(error))
 
 
 def complete_label_routes(service: MappingView, routes: Sequence[Route], project: Project) -> None:

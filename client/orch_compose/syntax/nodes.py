@@ -50,6 +50,8 @@ class MapNode:
     mark: Mark
     key_marks: dict[str, Mark] = field(default_factory=dict)
     tag: str = ""
+    #: The old names of renamed keys, by their new names, if the file has the old ones.
+    written_as: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def mark_of(self, key: str) -> Mark:
         """Returns the location of ``key``, falling back to that of the mapping."""

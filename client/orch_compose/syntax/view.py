@@ -41,7 +41,8 @@ class MappingView:
         return bool(node.text) if isinstance(node, ScalarNode) else node is not None
 
     def where(self, key: str) -> str:
-        """Returns the attribute path of ``key``."""
+        """Returns the attribute path of ``key``, with the name that the file has for it."""
+        key = self.node.written_as.get(key, key)
         return f"{self.path}.{key}" if self.path and key else self.path or key
 
     def mark(self, key: str) -> Mark:

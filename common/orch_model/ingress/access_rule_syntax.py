@@ -54,7 +54,7 @@ def parse_login(text: str) -> str:
         ValueError: it is not valid.
     """
     if text.lower() in TRUE_WORDS | FALSE_WORDS:
-        raise ValueError("it is not a switch: write an address such as auth.example.com/verify, or remove login")
+        raise ValueError("it is not a switch: write an address such as auth.example.com/verify, or remove forward_auth")
     address, _, query = re.sub(r"(?i)^https?://", "", text.strip()).partition("?")
     name, _, path = address.partition("/")
     if not name or ":" in name or is_wildcard(parse_host(name)):
@@ -70,18 +70,18 @@ def parse_login(text: str) -> str:
 
 def is_valid_login(text: str) -> bool:
     """Returns whether a text is a login address in normal form."""
-    return not any(_value_problems("login", [text], parse_login))
+    return not any(_value_problems("forward_auth", [text], parse_login))
 
 
 def access_rule_problems(rules: AccessRules) -> Iterator[str]:
     """Yields what is wrong with declared access rules. Each text follows the name of their route."""
-    if not (rules.allow or rules.passwords or rules.passwords_id or rules.login):
-        found = "has public but no access rules" if rules.public else "has empty access rules"
-        yield f"{found}, so all of it is open: add allow, passwords or login"
-    yield from _value_problems("allow", rules.allow, parse_range)
-    yield from _value_problems("public", rules.public, parse_public_path)
-    if rules.login:
-        yield from _value_problems("login", [rules.login], parse_login)
+    if not (rules.allow_ips or rules.basic_auth or rules.basic_auth_id or rules.forward_auth):
+        found = "has public_paths but no access rules" if rules.public_paths else "has empty access rules"
+        yield f"{found}, so all of it is open: add allow_ips, basic_auth or forward_auth"
+    yield from _value_problems("allow_ips", rules.allow_ips, parse_range)
+    yield from _value_problems("public_paths", rules.public_paths, parse_public_path)
+    if rules.forward_auth:
+        yield from _value_problems("forward_auth", [rules.forward_auth], parse_login)
 
 
 def _value_problems(key: str, values: Iterable[str], parse: Callable[[str], str]) -> Iterator[str]:

@@ -43,7 +43,7 @@ def may_decide_for(login_owner: str, service: Service) -> bool:
 
 def login_host(rules: AccessRules) -> str:
     """Returns the host that the rules' login names, or an empty string."""
-    return rules.login.partition("/")[0]
+    return rules.forward_auth.partition("/")[0]
 
 
 def with_wildcard_served_hosts(service: Service, routes: list[Route]) -> list[Route]:
@@ -71,7 +71,7 @@ def protected_names(service: Service) -> set[str]:
     if service.pending_delete:
         return set()
     hosts = set(service.protected_hosts)
-    if any(each.access_rules.login for each in service.protected_hosts.values()):
+    if any(each.access_rules.forward_auth for each in service.protected_hosts.values()):
         hosts.update(route.host for route in served_routes(service))
     return {*hosts, *map(wildcard_of, hosts)}
 
@@ -82,10 +82,12 @@ def assigned_access_rules(service: Service) -> dict[str, AssignedAccessRules]:
     for host in {route.host for route in assigned_routes(service) if route.host in service.protected_hosts}:
         stored = service.protected_hosts[host]
         rules = stored.access_rules
-        assigned[host] = AssignedAccessRules(allow=rules.allow, login=rules.login, public=rules.public)
-        if rules.passwords or rules.passwords_id:
+        assigned[host] = AssignedAccessRules(
+            allow_ips=rules.allow_ips, forward_auth=rules.forward_auth, public_paths=rules.public_paths
+        )
+        if rules.basic_auth or rules.basic_auth_id:
             # An ID is random and its content never changes, so the salt also tells which passwords a node has.
-            assigned[host].password_salt = hashlib.sha256(rules.passwords_id.encode()).hexdigest()[:_SALT_LENGTH]
+            assigned[host].password_salt = hashlib.sha256(rules.basic_auth_id.encode()).hexdigest()[:_SALT_LENGTH]
         if may_decide_for(stored.login_owner, service):  # one of them may have changed its team
             assigned[host].login_owner = stored.login_owner
             assigned[host].login_route_path = stored.login_route_path

@@ -64,10 +64,9 @@ class ServiceRoute:
 
     @property
     def summary(self) -> str:
-        """The target and the keys of the options, such as ``port 8080 (passwords, sticky)``."""
+        """The target and the keys of the options, such as ``port 8080 (basic_auth, sticky)``."""
         options = self.options
-        # Alone, "public" would seem to describe the host.
-        labels = {"protocol": "".join(options.get("protocol", ())), "public": "public paths"}
+        labels = {"protocol": "".join(options.get("protocol", ()))}
         words = [labels.get(key, key) for key in options if key != "certificate"]
         return f"{self.target} ({', '.join(words)})" if words else self.target
 
@@ -129,8 +128,8 @@ def routes_digest(
     for of_service in rules_by_host:
         # The salt stands for the passwords. With their digests, a caller could test guesses.
         lines += (
-            f"{host} {rules.password_salt} {rules.login} {rules.login_owner} {rules.login_route_path} "
-            + " ".join([*rules.allow, *rules.public])
+            f"{host} {rules.password_salt} {rules.forward_auth} {rules.login_owner} {rules.login_route_path} "
+            + " ".join([*rules.allow_ips, *rules.public_paths])
             for host, rules in of_service.items()
         )
     return hashlib.sha256("\n".join(sorted(lines)).encode()).hexdigest()

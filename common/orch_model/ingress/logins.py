@@ -21,7 +21,7 @@ class LoginTarget(NamedTuple):
 
 
 def _login_path(rules: AccessRules) -> str:
-    return rules.login.removeprefix(login_host(rules)).partition("?")[0].removesuffix("/")
+    return rules.forward_auth.removeprefix(login_host(rules)).partition("?")[0].removesuffix("/")
 
 
 def _covers(prefix: str, path: str) -> bool:
@@ -48,7 +48,7 @@ class LoginTargets:
 
     def find(self, rules: AccessRules) -> LoginTarget | None:
         """Returns the route whose tasks a host's login leads to, whoever owns it."""
-        if not rules.login:
+        if not rules.forward_auth:
             return None
         host, path = login_host(rules), _login_path(rules)
         if not self._services_of(host):
@@ -88,9 +88,9 @@ def why_not_asked(host: str, protected: Service, target: LoginTarget) -> tuple[s
     """Returns the cause and the advice if the proxy does not ask the login of a host, although its owner is right."""
     stored = protected.protected_hosts[host]
     name, path = login_host(stored.access_rules), _login_path(stored.access_rules)
-    subject = f"its login {stored.access_rules.login}"
+    subject = f"its login {stored.access_rules.forward_auth}"
     closed = target.service.protected_hosts.get(target.route.host, HostAccessRules())
-    is_catch_all = closed.access_rules.login or target.has_wildcard
+    is_catch_all = closed.access_rules.forward_auth or target.has_wildcard
     if len(target.route.path) < len(stored.login_route_path) or (is_catch_all and not target.route.path):
         needed = stored.login_route_path or path
         advice = f"give the login service the route {name}{needed}" if needed else "add the path of the login service"
@@ -99,14 +99,14 @@ def why_not_asked(host: str, protected: Service, target: LoginTarget) -> tuple[s
         return None
     if _is_localhost(name) and not _is_localhost(host):
         return f"{subject} serves only hosts in .localhost", "route the login service under another name, and use that"
-    if closed.HasField("access_rules") and not any(_covers(each, path) for each in closed.access_rules.public):
-        advice = f"add {path} to `public` of {target.route.host}" if path else "use a path that is public there"
+    if closed.HasField("access_rules") and not any(_covers(each, path) for each in closed.access_rules.public_paths):
+        advice = f"add {path} to `public_paths` of {target.route.host}" if path else "use a path that is public there"
         return f"{subject} is behind the access rules of another stack", advice
     return None
 
 
 def hides_sign_in(host: str, rules: AccessRules, route: Route) -> bool:
     """Returns whether the access rules of a host also apply to all pages of its login service, which has this route."""
-    is_open = any(_covers(each, route.path) or _covers(route.path, each) for each in rules.public)
+    is_open = any(_covers(each, route.path) or _covers(route.path, each) for each in rules.public_paths)
     # A route that ends at the login itself has no pages.
     return route.host == host and route.path != _login_path(rules) and not is_open

@@ -8,11 +8,16 @@ from typing import Final
 
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, ListOf, RouteOption, access_rule_words
 from orch_model.ingress.parsing import parse_address
+from orch_model.renamed_keys import RENAMED_KEYS, check_one_name_each
 from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
 
-_ACCESS_RULE_KEYS: Final = [name for name, option in ROUTE_OPTIONS.items() if option.is_access_rule]
+#: The options by their current and their old names. Each has the name that it is listed under, for error messages.
+_OPTIONS: Final = ROUTE_OPTIONS | {
+    old: ROUTE_OPTIONS[new]._replace(name=old) for old, new in RENAMED_KEYS.items() if new in ROUTE_OPTIONS
+}
+_ACCESS_RULE_KEYS: Final = [name for name, option in _OPTIONS.items() if option.is_access_rule]
 
 
 def set_routes(routes: MutableSequence[Route], text: str) -> None:
@@ -34,12 +39,16 @@ def parse_routes(text: str) -> list[Route]:
     if words and "=" not in words[0]:
         words[0] = f"host={words[0]}"  # even if an option has that name
     routes: list[Route] = []
+    keys_of_route: set[str] = set()
     for key, value in keyed_values(words, "host", ("host", *ROUTE_OPTIONS)):
         if key == "host":
             host, path = parse_address(value)
             routes.append(Route(host=host, path=path))
+            keys_of_route.clear()
         elif routes:
-            _set_option(routes[-1], ROUTE_OPTIONS[key], value)
+            keys_of_route.add(key)
+            check_one_name_each(keys_of_route, ROUTE_OPTIONS)
+            _set_option(routes[-1], _OPTIONS[key], value)
         else:
             raise ValueError("a route starts with its host")
     return routes
@@ -59,14 +68,14 @@ def _check_bare_words(text: str) -> None:
     """Refuses a word that would start another route by mistake, and so take the access rules away from its host."""
     has_access_rules = any(word.partition("=")[0] in _ACCESS_RULE_KEYS for word in split_words(text))
     for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text)[1:]:
-        if word in ROUTE_OPTIONS:
-            raise ValueError(f"{word} needs a value: write {word}={ROUTE_OPTIONS[word].syntax.metavar}")
+        if word in _OPTIONS:
+            raise ValueError(f"{word} needs a value: write {word}={_OPTIONS[word].syntax.metavar}")
         if not comma or "=" in word:
             continue
         if word == "h2c":
             raise ValueError("h2c has no key: write protocol=h2c")
         if has_access_rules:
-            advice = "repeat the key for each value (allow=A,allow=B), and put only a space between routes"
+            advice = "repeat the key for each value (allow_ips=A,allow_ips=B), and put only a space between routes"
             raise ValueError(f"{word!r} has no key: {advice}")
         if "." not in word and (hint := did_you_mean(word, _ACCESS_RULE_KEYS)):
             raise ValueError(f"{word!r} is unknown: {hint}")

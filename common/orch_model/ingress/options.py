@@ -89,7 +89,7 @@ class RouteOption(NamedTuple):
     @property
     def closes_host(self) -> bool:
         """Whether it keeps clients out. An empty value must then not count as a missing one."""
-        return self.is_access_rule and self.name != "public"
+        return self.is_access_rule and self.field != "access_rules.public_paths"
 
     def locate(self, route: Route) -> tuple[Any, str]:
         """Returns the message that has the field, and the field's name."""
@@ -133,20 +133,23 @@ _ROWS: Final = (
     ),
     RouteOption("certificate", "certificate", SECRET, "a secret with your own certificate chain and key"),
     RouteOption(
-        "allow", "access_rules.allow", ListOf("RANGE", parse_range), "the addresses and ranges that may use the host"
+        "allow_ips",
+        "access_rules.allow_ips",
+        ListOf("RANGE", parse_range),
+        "the addresses and ranges that may use the host",
     ),
-    RouteOption("passwords", "access_rules.passwords", SECRET, "a secret with a NAME:PASSWORD line for each user"),
+    RouteOption("basic_auth", "access_rules.basic_auth", SECRET, "a secret with a NAME:PASSWORD line for each user"),
     RouteOption(
-        "login",
-        "access_rules.login",
+        "forward_auth",
+        "access_rules.forward_auth",
         Text("HOST/PATH", parse_login),
         "a routed service that decides about each request",
     ),
     RouteOption(
-        "public",
-        "access_rules.public",
+        "public_paths",
+        "access_rules.public_paths",
         ListOf("PATH", parse_public_path),
-        "paths to which `allow`, `passwords` and `login` do not apply",
+        "paths to which `allow_ips`, `basic_auth` and `forward_auth` do not apply",
     ),
     RouteOption("sticky", "sticky", Switch(), "a cookie keeps each client with one task"),
     RouteOption(

@@ -1,4 +1,4 @@
-"""Reads the secret that a route names in ``passwords``. No message repeats any of its content."""
+"""Reads the secret that a route names in ``basic_auth``. No message repeats any of its content."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def parse_passwords(data: bytes) -> list[bytes]:
     """
     lines = data.removeprefix(codecs.BOM_UTF8).splitlines()
     if len(lines) > defaults.BASIC_AUTH_LINES:
-        raise ValueError(f"it has more than {defaults.BASIC_AUTH_LINES} lines: use login for so many users")
+        raise ValueError(f"it has more than {defaults.BASIC_AUTH_LINES} lines: use forward_auth for so many users")
     found: dict[bytes, None] = {}
     for number, line in enumerate(lines, 1):
         if not line.strip() or line.lstrip().startswith(b"#"):
@@ -33,7 +33,9 @@ def parse_passwords(data: bytes) -> list[bytes]:
             raise ValueError(f"line {number} {problem}")
         found[line] = None
         if len(found) > defaults.BASIC_AUTH_PASSWORDS:
-            raise ValueError(f"it has more than {defaults.BASIC_AUTH_PASSWORDS} passwords: use login for so many users")
+            raise ValueError(
+                f"it has more than {defaults.BASIC_AUTH_PASSWORDS} passwords: use forward_auth for so many users"
+            )
     if not found:
         raise ValueError("it has no passwords: write one NAME:PASSWORD on each line")
     return list(found)

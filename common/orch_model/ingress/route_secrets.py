@@ -37,8 +37,8 @@ def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:
     for route in routes:
         if route.certificate or route.certificate_id:
             yield RouteSecret(route, "certificate")
-        if route.access_rules.passwords or route.access_rules.passwords_id:
-            yield RouteSecret(route.access_rules, "passwords")
+        if route.access_rules.basic_auth or route.access_rules.basic_auth_id:
+            yield RouteSecret(route.access_rules, "basic_auth")
 
 
 def route_with_secret(stack: StackSpec, secret: str) -> str:

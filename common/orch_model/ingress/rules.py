@@ -45,7 +45,7 @@ def _access_rule_problems(route: Route) -> Iterator[str]:
         return
     name = route_name(route)
     if route.path:
-        advice = f"protect {route.host} and list its open paths in public, or give {route.path} a host of its own"
+        advice = f"protect {route.host} and list its open paths in public_paths, or give {route.path} a host of its own"
         yield f"{name} cannot have access rules, because a path can be spelled in too many ways: {advice}"
     for problem in access_rule_problems(route.access_rules):
         yield f"{name} {problem}"

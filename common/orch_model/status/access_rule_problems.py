@@ -40,7 +40,7 @@ def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         # The problem belongs to the service that declares the access rules, if there is one.
         services.sort(key=lambda each: host not in map(route_name, each.spec.endpoint.routes))
         protected = next((each for each in services if host in each.protected_hosts and not is_stopped(each)), None)
-        if protected is None or not protected.protected_hosts[host].access_rules.login:
+        if protected is None or not protected.protected_hosts[host].access_rules.forward_auth:
             continue
         if problem := login_problem(
             snapshot, protected, host, logins.find(protected.protected_hosts[host].access_rules)
@@ -51,7 +51,7 @@ def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 def has_foreign_login(protected: Service, host: str) -> bool:
     """Returns whether the login of a host is bound to an owner that the team of its service cannot see."""
     stored = protected.protected_hosts[host]
-    return bool(stored.access_rules.login) and protected.team not in ("", owner_team(stored.login_owner))
+    return bool(stored.access_rules.forward_auth) and protected.team not in ("", owner_team(stored.login_owner))
 
 
 def login_problem(
@@ -62,9 +62,8 @@ def login_problem(
     trouble = _login_trouble(snapshot, protected, host, target)
     impact = None
     if has_foreign_login(protected, host):
-        cause = (
-            f"its login {protected.protected_hosts[host].access_rules.login}, which is outside the team, cannot answer"
-        )
+        address = protected.protected_hosts[host].access_rules.forward_auth
+        cause = f"its login {address}, which is outside the team, cannot answer"
         impact = Impact(frozenset({snapshot.stack_name(protected)}), summary, cause, _ASK_ADMIN)
         # A team's snapshot lacks that service, so a manager has looked at it.
         if snapshot.info.team and host not in snapshot.info.blocked_hosts:
@@ -81,7 +80,7 @@ def _login_trouble(
 ) -> tuple[str, str] | None:
     """Returns the cause and the advice."""
     stored = protected.protected_hosts[host]
-    subject = f"its login {stored.access_rules.login}"
+    subject = f"its login {stored.access_rules.forward_auth}"
     if not may_decide_for(owner_key(target.service) if target else stored.login_owner, protected):
         return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
     if target is None:

@@ -84,7 +84,9 @@ def admit_access_rules(
         copied_bytes += sum(each.ByteSize() for each in service.protected_hosts.values())
         if copied_bytes > defaults.TRANSACTION_BYTES:
             why = f"the access rules of all services have more than {defaults.TRANSACTION_BYTES} bytes"
-            raise FailedPrecondition(what, why, "shorten allow and public, or let fewer services share a host")
+            raise FailedPrecondition(
+                what, why, "shorten allow_ips and public_paths, or let fewer services share a host"
+            )
         after.set(Service, service.id, service)
         if service.id in edited:
             edited[service.id].CopyFrom(service)
@@ -125,7 +127,7 @@ def _declarations(
                     warnings.append(f"{host} is now open to everyone: its route no longer has {lost}")
             elif is_deploy or route.access_rules != present.access_rules:
                 rules = declared[host] = _admit(after, logins, service, route, present, what=what)
-                if not is_deploy and route.access_rules.login == present.access_rules.login:
+                if not is_deploy and route.access_rules.forward_auth == present.access_rules.forward_auth:
                     rules.login_owner = present.login_owner
                     rules.login_route_path = _login_route_path(logins, present)
                 if access_rules_of(before, host) and (lost := _lost_parts(present.access_rules, route.access_rules)):
@@ -148,13 +150,13 @@ def _renewed_access_rules(
         ids.update(service.id for service in before.find(Service, stack_id=stack_id))
     kept = {host: each for key in ids for host, each in (before.get(Service, key) or Service()).protected_hosts.items()}
     with_route = {host for key in ids for host in declaring_routes(after.get(Service, key) or Service())}
-    latest = {each.access_rules.passwords: each.access_rules.passwords_id for each in declared.values() if each}
+    latest = {each.access_rules.basic_auth: each.access_rules.basic_auth_id for each in declared.values() if each}
     logins = login_targets(after)
     for host in kept.keys() - declared.keys():
         renewed = deepcopy(kept[host])
         renewed.login_route_path = _login_route_path(logins, renewed)
-        if host not in with_route and (secret_id := latest.get(renewed.access_rules.passwords)):
-            renewed.access_rules.passwords_id = secret_id
+        if host not in with_route and (secret_id := latest.get(renewed.access_rules.basic_auth)):
+            renewed.access_rules.basic_auth_id = secret_id
         if renewed != kept[host]:
             yield host, renewed
 
@@ -198,12 +200,12 @@ def _check_sizes(after: StoreReader, hosts: Iterable[str], what: str) -> None:
 
     for service in {each.id: each for host in hosts for each in claimants(after, host)}.values():
         size = sum(
-            each.ByteSize() + digest_bytes(each.access_rules.passwords_id) for each in service.protected_hosts.values()
+            each.ByteSize() + digest_bytes(each.access_rules.basic_auth_id) for each in service.protected_hosts.values()
         )
         if size > defaults.ACCESS_RULES_BYTES:
             subject = f"the access rules of service {name_of(service)}"
             why = f"{subject} have {size} bytes, and may have {defaults.ACCESS_RULES_BYTES}"
-            raise FailedPrecondition(what, why, "protect a wildcard instead of each host, or use login")
+            raise FailedPrecondition(what, why, "protect a wildcard instead of each host, or use forward_auth")
 
 
 def _paths(reader: StoreReader, host: str) -> set[str]:
@@ -216,7 +218,9 @@ def _wildcard_route_copies(reader: StoreReader, wildcard: str) -> int:
 
 
 def _lost_parts(old: AccessRules, new: AccessRules) -> str:
-    return " and ".join(key for key in ("allow", "passwords", "login") if getattr(old, key) and not getattr(new, key))
+    return " and ".join(
+        key for key in ("allow_ips", "basic_auth", "forward_auth") if getattr(old, key) and not getattr(new, key)
+    )
 
 
 def _admit(
@@ -225,9 +229,9 @@ def _admit(
     """Checks only what is new, so that what runs can be deployed again."""
     rules = route.access_rules
     is_reader = current_call().caller.user_role is UserRole.READ  # whose plan must not depend on a secret's content
-    if rules.passwords_id not in ("", present.access_rules.passwords_id) and not is_reader:
-        subject = f"service {name_of(service)}: secret {rules.passwords} cannot protect {route.host}"
-        secret = after.get(Secret, rules.passwords_id) or Secret()
+    if rules.basic_auth_id not in ("", present.access_rules.basic_auth_id) and not is_reader:
+        subject = f"service {name_of(service)}: secret {rules.basic_auth} cannot protect {route.host}"
+        secret = after.get(Secret, rules.basic_auth_id) or Secret()
         if secret.spec.templated:
             raise InvalidArgument(
                 what, f"{subject}: only tasks expand templates", "remove its template_driver", route=route.host
@@ -240,7 +244,7 @@ def _admit(
         return bound_access_rules(logins, service, rules, present)
     routed = logins.owner(rules)
     if routed and not may_decide_for(routed, service):
-        why = f"the login {rules.login} belongs to another team, which would see the cookies of {route.host}"
+        why = f"the login {rules.forward_auth} belongs to another team, which would see the cookies of {route.host}"
         raise FailedPrecondition(
             what, why, "use a login service of the same team, or of the administrators", route=route.host
         )
@@ -248,7 +252,7 @@ def _admit(
 
 
 def _login_warnings(logins: LoginTargets, host: str, new: HostAccessRules, present: HostAccessRules) -> Iterator[str]:
-    login = new.access_rules.login
+    login = new.access_rules.forward_auth
     if not login:
         return
     if logins.owner(new.access_rules) != new.login_owner:
@@ -272,7 +276,8 @@ def _unusable_logins(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
         if trouble := why_not_asked(host, protected, target):
             yield f"{host} admits nobody, because {': '.join(trouble)}"
         elif hides_sign_in(host, stored.access_rules, target.route):
-            yield f"{host} also protects its login service: if users sign in there, add {target.route.path} to `public`"
+            advice = f"if users sign in there, add {target.route.path} to `public_paths`"
+            yield f"{host} also protects its login service: {advice}"
 
 
 def _shown(owner: str) -> str:

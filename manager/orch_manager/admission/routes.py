@@ -135,7 +135,7 @@ def _check_totals(
         "hosts": defaults.TEAM_HOSTS,
         "routes": defaults.TEAM_ROUTES,
         "routes times tasks": defaults.TEAM_SERVERS,
-        "ranges in allow": defaults.TEAM_ALLOWED_RANGES,
+        "ranges in allow_ips": defaults.TEAM_ALLOWED_RANGES,
     }
     causes = _last_additions(stored.values(), [route for spec, _ in writes for route in spec.endpoint.routes])
     for (noun, limit), had, has, route in zip(limits.items(), before, after, causes, strict=True):
@@ -155,7 +155,7 @@ def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple
             new_host = route_name(route)
         if (route.host, route.path) not in known:
             new_route = route_name(route)
-        if len(route.access_rules.allow) > ranges.get(route.host, 0):
+        if len(route.access_rules.allow_ips) > ranges.get(route.host, 0):
             more_ranges = route_name(route)
     return new_host, new_route, new_route, more_ranges
 
@@ -199,7 +199,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
     host_rules = [(route.host, route.access_rules) for route in routes if route.HasField("access_rules")]
     if current is not None:
         host_rules += ((host, kept.access_rules) for host, kept in current.protected_hosts.items())
-    protected = _largest((host, len(rules.allow)) for host, rules in host_rules)
+    protected = _largest((host, len(rules.allow_ips)) for host, rules in host_rules)
     return _Load({(route.host, route.path) for route in routes}, tasks, protected)
 
 

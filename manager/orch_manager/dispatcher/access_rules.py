@@ -27,7 +27,7 @@ def add_access_rules(
         if salt := rules.password_salt:
             if salt not in by_salt:
                 by_salt[salt] = _digests(
-                    reader.get(Secret, service.protected_hosts[host].access_rules.passwords_id), salt
+                    reader.get(Secret, service.protected_hosts[host].access_rules.basic_auth_id), salt
                 )
             rules.password_digests.extend(by_salt[salt])
         header.protected_hosts[host].CopyFrom(rules)

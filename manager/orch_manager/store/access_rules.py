@@ -95,12 +95,12 @@ def bound_access_rules(
     logins: LoginTargets, service: Service, rules: AccessRules, earlier: HostAccessRules | None = None
 ) -> HostAccessRules:
     """Returns a service's access rules with the owner and the route that may answer their login."""
-    if not rules.login:
+    if not rules.forward_auth:
         return HostAccessRules(access_rules=rules)
     bound = HostAccessRules(access_rules=rules, login_owner=owner_key(service))
     if earlier is not None and may_decide_for(earlier.login_owner, service):
         bound.login_owner = earlier.login_owner
-    if earlier is not None and earlier.access_rules.login == rules.login:
+    if earlier is not None and earlier.access_rules.forward_auth == rules.forward_auth:
         bound.login_route_path = earlier.login_route_path
     target = logins.find(rules)
     if target and may_decide_for(owner_key(target.service), service):

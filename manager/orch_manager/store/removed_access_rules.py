@@ -33,9 +33,9 @@ def last_access_rules(
     if removed is None or (removed.is_replaced and not even_replaced):
         return None
     last = deepcopy(removed.last)
-    secret = reader.get(Secret, last.access_rules.passwords_id)
+    secret = reader.get(Secret, last.access_rules.basic_auth_id)
     if secret is None or service.team not in ("", secret.team):  # the owner may have joined a team since
-        last.access_rules.passwords_id = ""
+        last.access_rules.basic_auth_id = ""
     return last
 
 

@@ -169,7 +169,7 @@ TEAM_HOSTS: Final = _group.add(
 )
 TEAM_ROUTES: Final = _group.add("routes of a team", 256, "count", "limit", "all stacks share the proxy")
 TEAM_ALLOWED_RANGES: Final = _group.add(
-    "ranges in allow of all hosts of a team", 2048, "count", "limit", "each is up to 8 entries in every proxy"
+    "ranges in allow_ips of all hosts of a team", 2048, "count", "limit", "each is up to 8 entries in every proxy"
 )
 TEAM_SERVERS: Final = _group.add(
     "routes times tasks of a team", 2000, "count", "limit", "each is a server in every proxy"

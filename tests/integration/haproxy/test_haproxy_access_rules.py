@@ -39,7 +39,7 @@ async def test_passwords(harness: Harness) -> None:
     await harness.assign("web", SHOP, tasks=["web"])
     worker, client = await harness.worker(), await harness.connect("shop.test")
     assert (await client.ask()).status == 200
-    await close_shop(harness, passwords("ann:example", public=["/hooks"]))
+    await close_shop(harness, passwords("ann:example", public_paths=["/hooks"]))
     assert (await client.ask()).headers["www-authenticate"].startswith('Basic realm="')
     assert (await harness.ask("shop.test/", basic("ann:wrong"))).status == 401
     for path in ("", "hooks"):
@@ -60,7 +60,7 @@ async def test_passwords(harness: Harness) -> None:
 async def test_addresses(harness: Harness) -> None:
     """Ranges match exactly, in their own family. Only a trusted proxy may name the client, and all parts must pass."""
     ranges = ["127.0.8.0/25", "fd00:8::/33", "10.1.2.3/32", "10.1.2.0/31", "11.0.0.0/8", "11.1.0.0/16"]
-    await close_shop(harness, AssignedAccessRules(allow=ranges))
+    await close_shop(harness, AssignedAccessRules(allow_ips=ranges))
     response = await harness.ask("shop.test/", {"X-Forwarded-For": "127.0.8.1"})
     assert (response.status, response.body) == (403, b"this site is closed to your address, 127.0.0.1\n")
     assert harness.assigned.ingress is not None
@@ -71,7 +71,7 @@ async def test_addresses(harness: Harness) -> None:
     for client in admitted + denied:
         response = await harness.ask("shop.test/", {"X-Forwarded-For": client})
         assert response.status == (200 if client in admitted else 403), client
-    await close_shop(harness, passwords("ann:example", allow=["0.0.0.0/0"]))
+    await close_shop(harness, passwords("ann:example", allow_ips=["0.0.0.0/0"]))
     attempts = ({}, ANN, ANN | {"X-Forwarded-For": "fd00::1"})
     assert [(await harness.ask("shop.test/", each)).status for each in attempts] == [401, 200, 403]
 
@@ -83,7 +83,7 @@ async def test_attack(harness: Harness) -> None:
     """No path, header, protocol, reused connection or TLS name gets a page."""
     await harness.assign("open", route("open.test"), tasks=["open"])
     await harness.assign("wild", route("*.wild.test"), tasks=["wild"], protected_hosts={"*.wild.test": passwords()})
-    await close_shop(harness, passwords("ann:example", public=["/hooks"]))
+    await close_shop(harness, passwords("ann:example", public_paths=["/hooks"]))
     for target in ESCAPES:
         assert (await (await harness.connect("shop.test")).ask(target)).status in (400, 401), target
         assert (await http2(harness, "shop.test", "--request-target", target))[0] in (0, 400, 401), target
@@ -116,12 +116,12 @@ async def test_invalid_access_rules_deny(harness: Harness) -> None:
     await close_shop(harness, passwords("ann:example"))
     for rules in (
         AssignedAccessRules(),
-        AssignedAccessRules(allow=["0.0.0.0/0", "x; clear map routes.map"]),
+        AssignedAccessRules(allow_ips=["0.0.0.0/0", "x; clear map routes.map"]),
         AssignedAccessRules(password_salt="a:b"),
         AssignedAccessRules(password_salt="a", password_digests=[b""]),
-        AssignedAccessRules(login="auth.test/\nshow info"),
-        passwords(public=[""]),
-        passwords(public=["/a b"]),
+        AssignedAccessRules(forward_auth="auth.test/\nshow info"),
+        passwords(public_paths=[""]),
+        passwords(public_paths=["/a b"]),
     ):
         await close_shop(harness, rules)
         response = await harness.ask("shop.test/", ANN)
@@ -136,11 +136,11 @@ async def test_a_change_denies_no_user(harness: Harness) -> None:
     """Neither the switch between large access rules nor the removal of the previous ones is noticed."""
 
     async def change() -> None:
-        await close_shop(harness, passwords("ann:example", *map(str, range(1000)), allow=ranges))
+        await close_shop(harness, passwords("ann:example", *map(str, range(1000)), allow_ips=ranges))
         await until(lambda: (harness.directory / ACCESS_RULES_MAP).read_text().count("/parts") == 1)
 
     ranges = ["127.0.0.0/9", *(f"10.0.{number}.0/25" for number in range(255))]
-    await close_shop(harness, passwords("ann:example", allow=ranges))
+    await close_shop(harness, passwords("ann:example", allow_ips=ranges))
     client, changing = await harness.connect("shop.test"), asyncio.create_task(change())
     while not changing.done():
         assert (await client.ask("/", ANN)).status == 200
@@ -199,7 +199,7 @@ async def test_no_gap(harness: Harness) -> None:
     async with TaskGroup() as group:
         strangers = [group.create_task(stranger()) for _ in range(3)]
         for number in range(4):
-            await close_shop(harness, AssignedAccessRules(allow=[f"10.0.0.{number}"]))
+            await close_shop(harness, AssignedAccessRules(allow_ips=[f"10.0.0.{number}"]))
             await close_shop(harness, passwords("ann:example", f"bob:{number}"))
         await harness.assign("more", route("more.test"))
         await harness.stop_agent()

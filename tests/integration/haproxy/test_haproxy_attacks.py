@@ -23,7 +23,7 @@ OPEN = route("open.test")
 async def test_addresses_through_a_trusted_proxy(harness: Harness) -> None:
     """Whatever it appends to a client's header, the client gets neither an address of its choice nor the proxy's."""
     harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(harness, AssignedAccessRules(allow=["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"]))
+    await close_shop(harness, AssignedAccessRules(allow_ips=["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"]))
     for appended in ('", 192.0.2.1', "unknown", "[2001:db8::1]:55", "2001:db8::1:55555", "2002:7f00:1::5"):
         for value in (appended, f"10.0.0.1, {appended}", f"10.0.0.1, {appended}, 127.0.0.1"):
             assert (await harness.ask("shop.test/", {"X-Forwarded-For": value})).status in (400, 403), value
@@ -54,7 +54,7 @@ async def test_an_open_host_of_the_same_service(harness: Harness) -> None:
 @with_harness()
 async def test_an_identity_through_an_open_host(harness: Harness) -> None:
     """A program that believes a login service does so on all its hosts. Other programs keep those headers."""
-    for rules, expected in ((AssignedAccessRules(login="auth.test"), None), (passwords(), "root")):
+    for rules, expected in ((AssignedAccessRules(forward_auth="auth.test"), None), (passwords(), "root")):
         await harness.assign("web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: rules})
         assert (await harness.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected
 
@@ -71,7 +71,7 @@ async def test_an_identity_in_the_trailers(harness: Harness) -> None:
             received.set_result(await reader.readuntil(b"\r\n\r\n"))
 
     harness.programs["web"] = record
-    await close_shop(harness, AssignedAccessRules(login="auth.test", public=["/hooks"]))
+    await close_shop(harness, AssignedAccessRules(forward_auth="auth.test", public_paths=["/hooks"]))
     api = await harness.haproxy.connect()
     assert api is not None
     with closing(api):
@@ -97,7 +97,9 @@ async def _ignore_bodies(reader: asyncio.StreamReader, writer: asyncio.StreamWri
 async def test_a_request_in_the_body_of_a_public_one(harness: Harness) -> None:
     """The stranger's next request does not fetch its page."""
     harness.programs["web"] = _ignore_bodies
-    await harness.assign("web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: passwords(public=["/hooks"])})
+    await harness.assign(
+        "web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: passwords(public_paths=["/hooks"])}
+    )
     for host in (SHOP.host, OPEN.host):
         client = await harness.connect(host)
         await client.ask("/hooks", body=b"GET /admin HTTP/1.1\r\nRest: ")
@@ -109,7 +111,7 @@ async def test_a_request_in_the_body_of_a_public_one(harness: Harness) -> None:
 async def test_a_cache_in_front(harness: Harness) -> None:
     """It may store only public pages."""
     harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(harness, passwords("ann:example", public=["/hooks"]))
+    await close_shop(harness, passwords("ann:example", public_paths=["/hooks"]))
     assert (await harness.ask("shop.test/", ANN)).headers["cache-control"] == "private"
     assert "cache-control" not in (await harness.ask("shop.test/hooks", ANN)).headers
 
@@ -163,5 +165,5 @@ async def test_an_unreachable_successor_lets_no_forged_header_through(harness: H
 async def test_the_successor_finds_the_client_of_a_trusted_proxy(harness: Harness) -> None:
     """It reads the headers that the old process has written."""
     harness.assigned.ingress = AssignedIngress(trusted_proxies=["127.0.0.1"])
-    await close_shop(harness, AssignedAccessRules(allow=["10.0.0.1/32"]))
+    await close_shop(harness, AssignedAccessRules(allow_ips=["10.0.0.1/32"]))
     assert (await _queue_and_reload(harness))["x-forwarded-for"] == "10.0.0.1"

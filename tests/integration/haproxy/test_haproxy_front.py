@@ -56,7 +56,9 @@ async def connect(
 @with_harness()
 async def test_readiness(harness: Harness) -> None:
     """Any request gets the answer, before access rules. It fails while a closing node still serves."""
-    await harness.assign("web", SHOP, tasks=["web"], protected_hosts={"shop.test": AssignedAccessRules(allow=["::1"])})
+    await harness.assign(
+        "web", SHOP, tasks=["web"], protected_hosts={"shop.test": AssignedAccessRules(allow_ips=["::1"])}
+    )
     assert await harness.ingress.announce_closing() == 0, "nobody checks"
     await harness.restart_agent()
     assert (await harness.ask(f"shop.test{READY_PATH}")).status == 200
@@ -221,7 +223,7 @@ async def test_a_stopped_service_answers_at_once(harness: Harness) -> None:
     queued = asyncio.create_task(harness.ask("shop.test/"))
     await until(lambda: harness.woken)
     await harness.assign(
-        "web", *routes, is_stopped=True, protected_hosts={"shut.test": AssignedAccessRules(allow=["::1"])}
+        "web", *routes, is_stopped=True, protected_hosts={"shut.test": AssignedAccessRules(allow_ips=["::1"])}
     )
     first = await queued
     await harness.restart_agent()

@@ -15,7 +15,7 @@ from support.agent.access_harness import ANN, close_shop, http2, passwords
 from support.agent.haproxy_harness import UPGRADE, Harness, read_head, route, with_harness
 from support.polling import until
 
-ACCESS_RULES = AssignedAccessRules(login="auth.internal/verify", login_owner="sso", public=["/hooks"])
+ACCESS_RULES = AssignedAccessRules(forward_auth="auth.internal/verify", login_owner="sso", public_paths=["/hooks"])
 SESSION = {"Cookie": "session=ann"}
 ADMITTED = "202 OK\r\nRemote-User: ann\r\nX-Auth-Request-Groups: a\r\nX-Auth-Request-Groups: b\r\nOther: x"
 REDIRECT = "302 Found\r\nLocation: https://auth.test/\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2"
@@ -140,7 +140,7 @@ async def test_failures_deny(harness: Harness) -> None:
 async def test_a_service_behind_access_rules(harness: Harness) -> None:
     """It may be on the protected host itself. Neither a client nor another owner gets past access rules that way."""
     login = Login(harness)
-    rules = passwords("ann:example", login="shop.test/sso/verify", login_owner="shop")
+    rules = passwords("ann:example", forward_auth="shop.test/sso/verify", login_owner="shop")
     path = route("shop.test/sso", strip_path=True)
     await harness.assign("auth", path, tasks=["login"], protected_hosts={"shop.test": rules}, route_owner="shop")
     await close_shop(harness, rules)
@@ -152,11 +152,11 @@ async def test_a_service_behind_access_rules(harness: Harness) -> None:
     client.writer.write(b"PROXY UNKNOWN\r\n")
     assert (await client.ask("/sso/verify")).status == 400
 
-    foreign = {"other.test": AssignedAccessRules(login=rules.login, login_owner="shop")}
+    foreign = {"other.test": AssignedAccessRules(forward_auth=rules.forward_auth, login_owner="shop")}
     await harness.assign("other", route("other.test"), tasks=["other"], protected_hosts=foreign, route_owner="other")
     assert (await harness.ask("other.test/", SESSION)).status == 503
     assert len(login.questions) == 1
-    rules.public.append("/sso/verify")
+    rules.public_paths.append("/sso/verify")
     await harness.assign("auth", path, tasks=["login"], protected_hosts={"shop.test": rules}, route_owner="shop")
     assert (await harness.ask("other.test/", SESSION)).status == 200
 
@@ -208,7 +208,7 @@ async def test_no_other_route_answers_for_a_missing_login(harness: Harness) -> N
     """The protected program, a wildcard or a shorter path would admit everybody: it answers any path with 200."""
     await harness.assign("site", route("*.x.test"), route("site.test"), tasks=["site"], route_owner="shop")
     for host, path in (("shop.test", ""), ("auth.x.test", ""), ("site.test", "/sso")):
-        rules = AssignedAccessRules(login=f"{host}/sso/verify", login_owner="shop", login_route_path=path)
+        rules = AssignedAccessRules(forward_auth=f"{host}/sso/verify", login_owner="shop", login_route_path=path)
         await close_shop(harness, rules)
         assert (await harness.ask("shop.test/")).status == 503, host
         await harness.assign(
@@ -218,7 +218,7 @@ async def test_no_other_route_answers_for_a_missing_login(harness: Harness) -> N
         await harness.assign("auth")
     # A program can decide about its own clients.
     rules_by_host = {
-        "shop.test": AssignedAccessRules(login="shop.test/sso", login_owner="shop", login_route_path="/sso")
+        "shop.test": AssignedAccessRules(forward_auth="shop.test/sso", login_owner="shop", login_route_path="/sso")
     }
     await harness.assign(
         "web",

@@ -14,7 +14,7 @@ from support.simulation.route_harness import READER, World, simulated, web
 
 pytestmark = pytest.mark.slow
 
-OFFICE = "{host: a.test, allow: [10.0.0.0/8]}"
+OFFICE = "{host: a.test, allow_ips: [10.0.0.0/8]}"
 API = web("a.test/api")
 
 
@@ -23,7 +23,7 @@ async def test_more_logins_do_not_read_the_routes_again(world: World) -> None:
     """Otherwise the cost of a plan is the square of its routes."""
     reads = []
     for count in (1, 10):
-        routes = ", ".join(f"{{host: h{n}.test, login: l{n}.x.test/verify}}" for n in range(count))
+        routes = ", ".join(f"{{host: h{n}.test, forward_auth: l{n}.x.test/verify}}" for n in range(count))
         request = world.request(web=web(routes), auth=web("'*.x.test/verify'"))
         with patch("orch_model.ingress.logins.assigned_routes", wraps=assigned_routes) as read:
             await world.call("PlanStack", request, READER)
@@ -34,7 +34,7 @@ async def test_more_logins_do_not_read_the_routes_again(world: World) -> None:
 @simulated
 async def test_a_plan_stops_copying_access_rules_that_could_not_be_stored(world: World) -> None:
     """Each service of a host gets its access rules, so a reader could otherwise fill the leader's memory."""
-    protected = web(f"{{host: a.test, allow: [10.0.0.0/8], public: [/{'a' * 200}]}}")
+    protected = web(f"{{host: a.test, allow_ips: [10.0.0.0/8], public_paths: [/{'a' * 200}]}}")
     request = world.request(web=protected, **{f"s{n}": web(f"a.test/{n}") for n in range(10)})
     with (
         patch.object(defaults, "TRANSACTION_BYTES", 1000),

@@ -29,12 +29,12 @@ from support.simulation.route_harness import EVIL, READER, SERVICE, SHOP, World,
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("access rules fail closed")]
 
 #: `World.deploy` calls its only secret "pem".
-CLOSED = "{host: a.test, passwords: pem}"
-OFFICE = "{host: a.test, allow: [10.0.0.0/8]}"
-LOGIN = "{host: a.test, login: auth.test/verify}"
+CLOSED = "{host: a.test, basic_auth: pem}"
+OFFICE = "{host: a.test, allow_ips: [10.0.0.0/8]}"
+LOGIN = "{host: a.test, forward_auth: auth.test/verify}"
 API = web("a.test/api")
 WILDCARD = "'*.x.localhost'"
-BELOW = "{host: a.x.localhost, passwords: pem}"
+BELOW = "{host: a.x.localhost, basic_auth: pem}"
 
 
 def in_force(world: World) -> HostAccessRules:
@@ -50,7 +50,7 @@ def in_force(world: World) -> HostAccessRules:
 
 
 def passwords(world: World) -> str:
-    return (world.cluster.store.get(Secret, in_force(world).access_rules.passwords_id) or Secret()).spec.data.decode()
+    return (world.cluster.store.get(Secret, in_force(world).access_rules.basic_auth_id) or Secret()).spec.data.decode()
 
 
 def assigned(world: World) -> dict[str, str]:
@@ -60,7 +60,7 @@ def assigned(world: World) -> dict[str, str]:
         for route in assigned_routes(service):
             assert route_name(route) not in found
             secret = (
-                store.get(Secret, service.protected_hosts.get(route.host, HostAccessRules()).access_rules.passwords_id)
+                store.get(Secret, service.protected_hosts.get(route.host, HostAccessRules()).access_rules.basic_auth_id)
                 or Secret()
             )
             found[route_name(route).replace(".x.localhost", "")] = secret.spec.data.decode()
@@ -162,14 +162,14 @@ async def test_single_writes_declare_access_rules(world: World) -> None:
     """As those of docker stack deploy do, in any order."""
     await world.deploy(api=API, web=web(""))
     spec = world.spec()
-    spec.endpoint.routes.add(host="a.test", port=80, access_rules={"allow": ["10.0.0.0/8"]})
+    spec.endpoint.routes.add(host="a.test", port=80, access_rules={"allow_ips": ["10.0.0.0/8"]})
     await world.update(spec)
     docs = world.spec("shop_api")
     docs.annotations.name, docs.endpoint.routes[0].path = "shop_docs", "/docs"
     await world.call("Create", control.CreateRequest(spec=control.Spec(service=docs)))
-    assert in_force(world).access_rules.allow == ["10.0.0.0/8"]
+    assert in_force(world).access_rules.allow_ips == ["10.0.0.0/8"]
     spec.endpoint.routes[0].ClearField("access_rules")
-    assert "no longer has allow" in said(await world.update(spec))
+    assert "no longer has allow_ips" in said(await world.update(spec))
     assert in_force(world) == HostAccessRules()
 
 
@@ -191,8 +191,8 @@ async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
     assert len(plans) == 1
     await world.allow("evil", "b.test")
     for rules in (
-        {"passwords": "shop_pem"},
-        {"passwords": "x", "passwords_id": in_force(world).access_rules.passwords_id},
+        {"basic_auth": "shop_pem"},
+        {"basic_auth": "x", "basic_auth_id": in_force(world).access_rules.basic_auth_id},
     ):
         with pytest.raises((NotFound, PermissionDenied)):
             await world.create("evil_web", {"host": "b.test", "port": 80, "access_rules": rules}, user=EVIL)
@@ -227,18 +227,18 @@ async def test_a_login_that_lets_nobody_in_gives_a_warning(world: World) -> None
     """Each piece of advice ends it."""
 
     async def deploy(login: str, **others: Any) -> str:
-        return said(await world.deploy(web=web(f"{{host: a.test, login: {login}}}"), **others))
+        return said(await world.deploy(web=web(f"{{host: a.test, forward_auth: {login}}}"), **others))
 
-    await world.deploy("auth", web=web("auth.localhost, {host: auth.test, allow: ['::1']}"))
+    await world.deploy("auth", web=web("auth.localhost, {host: auth.test, allow_ips: ['::1']}"))
     assert "serves only hosts in .localhost" in await deploy("auth.localhost/verify")
-    assert "add /verify to `public` of auth.test" in await deploy("auth.test/verify")
-    await world.deploy("auth", web=web("{host: auth.test, allow: ['::1'], public: [/verify]}"))
+    assert "add /verify to `public_paths` of auth.test" in await deploy("auth.test/verify")
+    await world.deploy("auth", web=web("{host: auth.test, allow_ips: ['::1'], public_paths: [/verify]}"))
     assert not await deploy("auth.test/verify")
     assert "has no route of its own" in await deploy("a.test/typo/verify", api=API)
-    assert "add /api to `public`" in await deploy("a.test/api/verify", api=API)
-    assert not await deploy("a.test/api/verify, public: [/api]", api=API)
+    assert "add /api to `public_paths`" in await deploy("a.test/api/verify", api=API)
+    assert not await deploy("a.test/api/verify, public_paths: [/api]", api=API)
     assert "give the login service the route a.test/api" in said(await remove(world, "shop_api"))
-    assert "no longer has login" in said(await world.deploy(web=web(OFFICE)))
+    assert "no longer has forward_auth" in said(await world.deploy(web=web(OFFICE)))
 
 
 @simulated
@@ -264,7 +264,7 @@ async def test_a_login_is_bound_to_a_route_that_comes_later(world: World) -> Non
     assert "has no route of its own" in said(await world.update(world.spec()))
 
     await world.deploy("sso", site=web("sso.test"))
-    await world.deploy(web=web(LOGIN.replace("auth", "sso")))
+    await world.deploy(web=web(LOGIN.replace("auth.test", "sso.test")))
     await world.deploy("sso", site=web("sso.test, sso.test/verify"))
     assert not in_force(world).login_route_path
     await world.update(world.spec())
@@ -290,13 +290,13 @@ async def test_a_team_cannot_fill_the_proxy_with_ranges(world: World) -> None:
 
     async def deploy(stack: str, hosts: int, network: int) -> None:
         ranges = ", ".join(f"10.{network}.{number}.0/25" for number in range(256))
-        routes = ", ".join(f"{{host: {stack}{number}.a.test, allow: [{ranges}]}}" for number in range(hosts))
+        routes = ", ".join(f"{{host: {stack}{number}.a.test, allow_ips: [{ranges}]}}" for number in range(hosts))
         await world.deploy(stack, user=SHOP, web=web(routes))
 
     await world.allow("shop", "*.a.test")
     for network in (1, 2):
         await deploy("shop", defaults.TEAM_ALLOWED_RANGES // 256, network)
-    with pytest.raises(PermissionDenied, match="ranges in allow"):
+    with pytest.raises(PermissionDenied, match="ranges in allow_ips"):
         await deploy("shop-more", 1, 1)
 
 
@@ -329,7 +329,7 @@ async def test_a_node_without_access_rules_gets_no_host_of_a_service_with_a_logi
 @simulated
 async def test_ways_around_access_rules_are_named(world: World) -> None:
     """A published port, another host, a host below the wildcard, and a node that is cut off."""
-    wildcard = "{host: '*.x.test', certificate: pem, allow: [10.0.0.0/8]}"
+    wildcard = "{host: '*.x.test', certificate: pem, allow_ips: [10.0.0.0/8]}"
     world.cluster.agents[1].connected = False
     await asyncio.sleep(120)
     protected = web(f"{wildcard}, b.test", "ports: ['81:8080']")
@@ -402,7 +402,7 @@ async def test_a_host_stays_protected_while_its_only_route_is_pending(world: Wor
 @simulated
 async def test_a_host_that_leaves_its_wildcard_takes_the_access_rules_along(world: World) -> None:
     """A rollback restores neither an open route nor old passwords below it. Equal access rules need no copy."""
-    protected = f"{{host: {WILDCARD}, passwords: pem}}"
+    protected = f"{{host: {WILDCARD}, basic_auth: pem}}"
     await world.deploy(key="ann:one", web=web(f"{BELOW}, b.x.localhost, c.x.localhost/api"))
     await world.settle()
     await world.deploy(key="ann:two", web=web(protected, image="web:2"))
@@ -414,7 +414,7 @@ async def test_a_host_that_leaves_its_wildcard_takes_the_access_rules_along(worl
 
 
 @simulated
-async def test_covered_hosts_cannot_pile_up(world: World) -> None:
+async def test_hosts_that_a_wildcard_serves_cannot_pile_up(world: World) -> None:
     """They count for their team and for their wildcard."""
 
     async def deploy(stack: str, host: int, paths: int) -> None:
@@ -437,10 +437,10 @@ async def test_an_update_rebinds_a_login_only_if_it_changes_it(world: World) -> 
     spec = world.spec()
     spec.task.container.image = "web:2"
     await world.update(spec)
-    spec.endpoint.routes[0].access_rules.public.append("/hooks")
+    spec.endpoint.routes[0].access_rules.public_paths.append("/hooks")
     assert "?v=2" in said(await world.update(spec))
     assert in_force(world).login_owner == "/stack shop"
-    spec.endpoint.routes[0].access_rules.login += "?v=2"
+    spec.endpoint.routes[0].access_rules.forward_auth += "?v=2"
     assert "stack auth now decides" in said(await world.update(spec))
 
 
@@ -486,12 +486,12 @@ async def test_removed_access_rules_return_with_the_newest_passwords(world: Worl
 
 @simulated
 async def test_removed_access_rules_return_as_they_were_last_declared(world: World) -> None:
-    """Its secret was renamed, and it had got `allow`. A host that returns gets it even from an open release."""
+    """Its secret was renamed, and it had got `allow_ips`. A host that returns gets it even from an open release."""
     await world.deploy(web=web("a.test"))
     await world.settle()
     await world.deploy(key="ann:one", web=web(CLOSED))
     await world.settle()
-    narrowed = web("{host: a.test, passwords: new, allow: [10.0.0.0/8]}")
+    narrowed = web("{host: a.test, basic_auth: new, allow_ips: [10.0.0.0/8]}")
     await world.deploy(key="ann:two", top="secrets: {new: {file: pem}}", web=narrowed)
     await world.settle()
     for route, release in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
@@ -499,7 +499,7 @@ async def test_removed_access_rules_return_as_they_were_last_declared(world: Wor
         await world.settle()
         assert "a.test keeps its latest access rules" in said(await world.roll_back_stack(to=release))
         await world.settle()
-        assert (passwords(world), in_force(world).access_rules.allow) == ("ann:two", ["10.0.0.0/8"])
+        assert (passwords(world), in_force(world).access_rules.allow_ips) == ("ann:two", ["10.0.0.0/8"])
         assert not is_obsolete(world.cluster.store.find(Secret, name="shop_new")[0])
 
 

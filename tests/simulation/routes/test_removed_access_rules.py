@@ -15,7 +15,7 @@ from support.simulation.route_harness import World, simulated, web
 
 pytestmark = pytest.mark.slow
 
-ALLOW = "allow: [10.0.0.0/8]"
+ALLOW = "allow_ips: [10.0.0.0/8]"
 OFFICE = f"{{host: a.test, {ALLOW}}}"
 WILDCARD = "'*.x.localhost'"
 BELOW = "a.x.localhost"
@@ -93,7 +93,7 @@ async def test_a_service_outside_a_stack_remembers_too(world: World) -> None:
     spec.task.container.image = "web:2"
     del spec.endpoint.routes[:]
     for host in ("a.test", "b.test"):
-        spec.endpoint.routes.add(host=host, port=80, access_rules={"allow": ["10.0.0.0/8"]})
+        spec.endpoint.routes.add(host=host, port=80, access_rules={"allow_ips": ["10.0.0.0/8"]})
     await world.update(spec)
     await asyncio.sleep(10)
     del spec.endpoint.routes[:], spec.task.placement.constraints[:]

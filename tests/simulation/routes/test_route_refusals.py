@@ -16,7 +16,7 @@ STACK = """services:
     image: web:1
     x-orch:
       routes:
-        - {host: a.test, port: 80, certificate: pem, allow: '::1'}
+        - {host: a.test, port: 80, certificate: pem, allow_ips: '::1'}
         - %s
         - {host: '*.w.test', port: 80}
 secrets: {pem: {file: pem}, other: {file: pem}, template: {file: users, template_driver: golang}, %s}
@@ -42,16 +42,16 @@ async def refusal(world: World, text: str) -> str:
         ("host: b.test, redirect: back.test", "", {}, "loop"),
         ("host: b.test, port: 80, certificate: pem", "", {}, "valid chain for b.test"),
         ("host: a.test/x, port: 80, certificate: other", "", {}, "different certificates"),
-        ("host: b.test, port: 80, passwords: template", "", {}, "only tasks expand"),
-        ("host: b.test, port: 80, passwords: users", "shop_bad", {}, "cannot protect b.test"),
-        ("host: b.test, port: 80, passwords: users", "shop_gone", {}, "does not exist"),
+        ("host: b.test, port: 80, basic_auth: template", "", {}, "only tasks expand"),
+        ("host: b.test, port: 80, basic_auth: users", "shop_bad", {}, "cannot protect b.test"),
+        ("host: b.test, port: 80, basic_auth: users", "shop_gone", {}, "does not exist"),
         ("host: b.test, port: 80, certificate: users", "evil_pem", {}, "secret evil_pem"),
-        ("host: b.test, port: 80, login: evil.test", "", {}, "belongs to another team"),
-        ("host: b.w.test, port: 80, allow: '::1'", "", {"WILDCARD_ROUTE_COPIES": 0}, "protected hosts below"),
+        ("host: b.test, port: 80, forward_auth: evil.test", "", {}, "belongs to another team"),
+        ("host: b.w.test, port: 80, allow_ips: '::1'", "", {"WILDCARD_ROUTE_COPIES": 0}, "protected hosts below"),
         ("host: b.test, port: 80", "", {"TEAM_HOSTS": 3}, "3 hosts"),
         ("host: a.test/x, port: 80", "", {"TEAM_ROUTES": 3}, "3 routes in"),
         ("host: a.test/x, port: 80", "", {"TEAM_SERVERS": 3}, "routes times tasks"),
-        ("host: b.test, port: 80, allow: '::1'", "", {"TEAM_ALLOWED_RANGES": 1}, "ranges in allow"),
+        ("host: b.test, port: 80, allow_ips: '::1'", "", {"TEAM_ALLOWED_RANGES": 1}, "ranges in allow_ips"),
     ],
 )
 def test_a_refusal_has_the_line_of_its_route(
@@ -65,7 +65,7 @@ def test_a_refusal_has_the_line_of_its_route(
         await world.deploy("evil", EVIL, web=web("evil.test, {host: back.test, redirect: b.test}"))
         await world.allow("shop", "a.test", "b.test", "old.test", "*.w.test", "*.example.com")
         await world.create("shop_old", {"host": "old.test", "port": 80}, user=SHOP)
-        await world.deploy("shop", SHOP, web=web("{host: a.test, allow: '::1'}, '*.w.test'"))
+        await world.deploy("shop", SHOP, web=web("{host: a.test, allow_ips: '::1'}, '*.w.test'"))
         await world.call("Create", CreateRequest(spec={"secret": {"annotations": {"name": "shop_bad"}, "data": b"x"}}))
         for name, value in limit.items():
             monkeypatch.setattr(defaults, name, value)

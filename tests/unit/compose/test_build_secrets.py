@@ -16,7 +16,7 @@ TOKEN = {"TOKEN": "user:password"}
 USES = [
     "secrets: [token]",
     "x-orch: {secret_environment: {A: token}}",
-    "x-orch: {routes: [{host: a.test, port: 80, passwords: token}]}",
+    "x-orch: {routes: [{host: a.test, port: 80, basic_auth: token}]}",
     "x-orch: {routes: [{host: a.test, port: 80, certificate: token}]}",
 ]
 

@@ -169,7 +169,7 @@ def test_a_failed_update_pauses_on_kubernetes_too(setting: str, count: int) -> N
 def test_a_protected_host_gets_no_ingress() -> None:
     """That includes the paths of other services."""
     services = (
-        "a: {image: a, x-orch: {routes: [{host: a.test, allow: '::1'}]}}, b: {image: b, x-orch: {routes: a.test/x}}"
+        "a: {image: a, x-orch: {routes: [{host: a.test, allow_ips: '::1'}]}}, b: {image: b, x-orch: {routes: a.test/x}}"
     )
     manifests = translate(load("services: {" + services + "}"))
     assert "Ingress" not in [item["kind"] for item in manifests.objects]
@@ -178,5 +178,5 @@ def test_a_protected_host_gets_no_ingress() -> None:
 
 def test_the_wildcard_above_a_protected_host_gets_no_ingress() -> None:
     """It would serve that host to everyone."""
-    text = "services: {a: {image: a, x-orch: {routes: ['*.a.test', {host: admin.a.test, allow: '::1'}]}}}"
+    text = "services: {a: {image: a, x-orch: {routes: ['*.a.test', {host: admin.a.test, allow_ips: '::1'}]}}}"
     assert "Ingress" not in [item["kind"] for item in translate(load(text)).objects]

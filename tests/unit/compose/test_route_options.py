@@ -19,12 +19,14 @@ from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import AccessRules, EndpointSpec, Route
 from support.compose.loading import load, service, service_problems
 
-OPTIONS = "port: 80, allow: [10.0.0.0/8, fd00::/8], passwords: users, login: b.test/v?a=b, public: [/x, /y], "
+OPTIONS = "port: 80, allow_ips: [10.0.0.0/8, fd00::/8], basic_auth: users, forward_auth: b.test/v?a=b, "
+OPTIONS += "public_paths: [/x, /y], "
 OPTIONS += "sticky: true, protocol: h2c, hsts: 30d"
 STACK = """secrets: {users: {file: users, name: users}}
 services: {web: {image: web, x-orch: {routes: [{host: a.test, OPTIONS}]}}}
 """.replace("OPTIONS", OPTIONS.replace("b.test/v?a=b", "'b.test/v?a=b'"))
-LINE = "a.test,port=80,allow=10.0.0.0/8,allow=fd00::/8,passwords=users,login=b.test/v?a=b,public=/x,public=/y,"
+LINE = "a.test,port=80,allow_ips=10.0.0.0/8,allow_ips=fd00::/8,basic_auth=users,forward_auth=b.test/v?a=b,"
+LINE += "public_paths=/x,public_paths=/y,"
 LINE += "sticky=true,protocol=h2c,hsts=30d"
 FILES = {"users": "ann:sesame"}
 
@@ -36,7 +38,7 @@ def test_every_field_of_a_route_has_a_row() -> None:
         *(f"access_rules.{name}" for name in AccessRules.DESCRIPTOR.fields_by_name),
     }
     rows = {option.field for option in ROUTE_OPTIONS.values()}
-    assert fields - rows == {"host", "access_rules", "certificate_id", "access_rules.passwords_id"}
+    assert fields - rows == {"host", "access_rules", "certificate_id", "access_rules.basic_auth_id"}
 
 
 def test_file_line_plan_and_export_agree() -> None:
@@ -65,38 +67,45 @@ def test_values_get_the_normal_form_that_managers_demand() -> None:
     ranges = {"10.0.0.1": "10.0.0.1/32", "FD00:0::1": "fd00::1/128", "::ffff:10.0.0.0/104": "10.0.0.0/8"}
     for text, normal in ranges.items():
         assert parse_range(text) == normal
-        assert f"write {normal}" in invalid_route_reason(Route(host="a.test", access_rules=AccessRules(allow=[text])))
+        assert f"write {normal}" in invalid_route_reason(
+            Route(host="a.test", access_rules=AccessRules(allow_ips=[text]))
+        )
     assert parse_login("https://B.test/v/") == "b.test/v/"
     assert parse_login("b.test?a=b") == "b.test/?a=b"
-    for rules in (AccessRules(), AccessRules(login="b.test/v\n"), AccessRules(passwords="users", public=[""])):
+    for rules in (
+        AccessRules(),
+        AccessRules(forward_auth="b.test/v\n"),
+        AccessRules(basic_auth="users", public_paths=[""]),
+    ):
         assert invalid_route_reason(Route(host="a.test", access_rules=rules))
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("allow: []", "is empty"),
-        ("allow: null", "is empty"),
-        ("passwords: '${UNSET}'", "is empty"),
-        ("login: ''", "is empty"),
-        ("allow: ['${UNSET}']", "expected one address"),
-        ("allow: 10.0.0.1/8", "10.0.0.0/8 for the whole range"),
-        ("allow: 'fe80::1%a;b'", "expected one address"),
-        ("password: users", '"passwords"'),
-        ("passwords: users", "not defined"),
-        ("login: 'auth:4180/v'", "without a port"),
-        ("login: 'b.test/v?a;b'", "a query has"),
-        ("login: /verify", "such as auth.example.com/verify"),
-        ("login: off", "remove login"),
-        ("login: b.test, public: yes", "lists the paths"),
-        ("allow: '::1, ::2'", "as a list"),
-        ("passwords: 'ann:example'", "passwords: expected the name of a secret"),
-        ("passwords: ./users.txt", "{file: PATH}"),
-        ("login: b.test, public: true", "lists the paths"),
+        ("allow_ips: []", "is empty"),
+        ("allow_ips: null", "is empty"),
+        ("basic_auth: '${UNSET}'", "is empty"),
+        ("forward_auth: ''", "is empty"),
+        ("allow_ips: ['${UNSET}']", "expected one address"),
+        ("allow_ips: 10.0.0.1/8", "10.0.0.0/8 for the whole range"),
+        ("allow_ips: 'fe80::1%a;b'", "expected one address"),
+        ("password: users", "basic_auth"),
+        ("basicauth: users", '"basic_auth"'),
+        ("basic_auth: users", "not defined"),
+        ("forward_auth: 'auth:4180/v'", "without a port"),
+        ("forward_auth: 'b.test/v?a;b'", "a query has"),
+        ("forward_auth: /verify", "such as auth.example.com/verify"),
+        ("forward_auth: off", "remove forward_auth"),
+        ("forward_auth: b.test, public_paths: yes", "lists the paths"),
+        ("allow_ips: '::1, ::2'", "as a list"),
+        ("basic_auth: 'ann:example'", "basic_auth: expected the name of a secret"),
+        ("basic_auth: ./users.txt", "{file: PATH}"),
+        ("forward_auth: b.test, public_paths: true", "lists the paths"),
         ("redirect: *.b.test", "put quotes around"),
-        ("public: /x", "no access rules"),
-        ("login: b.test, public: /", "the whole host"),
-        ("login: b.test, path: /x", "cannot have access rules"),
+        ("public_paths: /x", "no access rules"),
+        ("forward_auth: b.test, public_paths: /", "the whole host"),
+        ("forward_auth: b.test, path: /x", "cannot have access rules"),
         ("redirect: b.test, sticky: true", "do not apply"),
         ("protocol: grpc", "http, h2c"),
         ("hsts: 300", "such as 30d"),
@@ -113,20 +122,20 @@ def test_a_bad_value_is_refused_with_its_line(text: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a.test,allow=", "is empty"),
-        ("a.test,passwords= b.test", "is empty"),
+        ("a.test,allow_ips=", "is empty"),
+        ("a.test,basic_auth= b.test", "is empty"),
         ("a.test,password", "did you mean"),
         ("a.test,h2c", "protocol=h2c"),
-        ("a.test,login=true", "remove login"),
-        ("a.test,passwords=ann:example", "not valid; passwords takes the name of a secret"),
-        ("a.test passwords users", "passwords=SECRET"),
+        ("a.test,forward_auth=true", "remove forward_auth"),
+        ("a.test,basic_auth=ann:example", "not valid; basic_auth takes the name of a secret"),
+        ("a.test basic_auth users", "basic_auth=SECRET"),
         ("a.test,sticky", "sticky=true"),
-        ("a.test,allow=10.0.0.1,10.0.0.2", "repeat the key"),
-        ("a.test,public=x,y,passwords=users", "repeat the key"),
-        ("a.test,b.test,passwords=users", "space between routes"),
-        ("a.test,login=b.test,login=c.test", "twice"),
-        ("a.test/x,passwords=users", "cannot have access rules"),
-        pytest.param("a.test,passwords=" + "a" * 300, "passwords has 300", id="long"),
+        ("a.test,allow_ips=10.0.0.1,10.0.0.2", "repeat the key"),
+        ("a.test,public_paths=x,y,basic_auth=users", "repeat the key"),
+        ("a.test,b.test,basic_auth=users", "space between routes"),
+        ("a.test,forward_auth=b.test,forward_auth=c.test", "twice"),
+        ("a.test/x,basic_auth=users", "cannot have access rules"),
+        pytest.param("a.test,basic_auth=" + "a" * 300, "basic_auth has 300", id="long"),
     ],
 )
 def test_a_bad_label_is_refused_with_its_line(text: str, message: str) -> None:
@@ -136,7 +145,9 @@ def test_a_bad_label_is_refused_with_its_line(text: str, message: str) -> None:
     assert message in problem
 
 
-@pytest.mark.parametrize("labels", ["a: b\n    orch.routes: a.test,allow=x", "- a=b\n    - orch.routes=a.test,allow=x"])
+@pytest.mark.parametrize(
+    "labels", ["a: b\n    orch.routes: a.test,allow_ips=x", "- a=b\n    - orch.routes=a.test,allow_ips=x"]
+)
 def test_an_error_has_the_line_of_its_label(labels: str) -> None:
     """A service may have many."""
     with pytest.raises(ComposeError, match=r"a\.yml:7:"):
@@ -148,7 +159,9 @@ def test_a_host_may_have_the_name_of_an_option() -> None:
     assert parse_routes("login,port=80 host=public") == [Route(host="login", port=80), Route(host="public")]
 
 
-@pytest.mark.parametrize("label", ["orch.routes: 'a.test,allow=::1'", "orch.allow: x", "orch.routes.login: x"])
+@pytest.mark.parametrize(
+    "label", ["orch.routes: 'a.test,allow_ips=::1'", "orch.allow_ips: x", "orch.allow: x", "orch.routes.login: x"]
+)
 def test_access_rules_in_a_label_that_does_not_count_give_a_warning(label: str) -> None:
     """The key in ``x-orch`` wins, and options have no labels of their own."""
     text = "services: {web: {image: web, x-orch: {routes: a.test}, deploy: {labels: {" + label + "}}}}"
@@ -159,7 +172,7 @@ def test_access_rules_in_a_label_that_does_not_count_give_a_warning(label: str) 
 def test_a_later_file_that_drops_access_rules_gives_a_warning() -> None:
     """Routes are replaced as a whole. At the first deploy, the managers have no access rules that they could miss."""
     text = "services: {web: {image: web, x-orch: {routes: %s}}}"
-    closed = text % "[{host: a.test, allow: '::1'}]"
+    closed = text % "[{host: a.test, allow_ips: '::1'}]"
     (warning,) = load(closed, text % "[{host: a.test, port: 81}]").warnings
     assert str(warning).startswith("b.yml:1: services.web.x-orch.routes: these routes have no access rules")
     for later in (closed, text % "!override [a.test]", text % "[]", "services: {web: {image: other}}"):
@@ -177,8 +190,8 @@ def test_a_later_file_that_drops_access_rules_gives_a_warning() -> None:
 def test_access_rules_that_extends_or_a_label_drops_give_a_warning(form: str) -> None:
     """A label replaces only a label."""
     for rules in (
-        "deploy: {labels: ['orch.routes=a.test,allow=::1']}",
-        "x-orch: {routes: [{host: a.test, login: c.test}]}",
+        "deploy: {labels: ['orch.routes=a.test,allow_ips=::1']}",
+        "x-orch: {routes: [{host: a.test, forward_auth: c.test}]}",
     ):
         base = "services: {web: {image: web, " + rules + "}}"
         is_replaced = "x-orch" in form or "labels" in rules
@@ -193,10 +206,10 @@ def test_access_rules_that_extends_or_a_label_drops_give_a_warning(form: str) ->
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("allow: [" + "10.0.0.1, " * 257 + "]", 8),
-        ("public: [" + "/a, " * 65 + "]", 8),
-        ("public:\n    - /a\n    - /" + "a" * 300, 10),
-        ("login: b.test/" + "a" * 5000, 8),
+        ("allow_ips: [" + "10.0.0.1, " * 257 + "]", 8),
+        ("public_paths: [" + "/a, " * 65 + "]", 8),
+        ("public_paths:\n    - /a\n    - /" + "a" * 300, 10),
+        ("forward_auth: b.test/" + "a" * 5000, 8),
         ("path: /" + "a" * 300, 8),
         ("port: 80\n  - port: 80\n    host: c.test/" + "a" * 300, 10),
     ],
@@ -230,26 +243,26 @@ def test_a_bad_password_is_named_by_its_line_only(line: str) -> None:
 def test_a_listing_has_the_access_rules_in_force() -> None:
     """Another service has declared it."""
     stored = Service(spec=service("x-orch: {routes: [{host: a.test/x, port: 80, protocol: h2c}]}"))
-    stored.protected_hosts["a.test"].access_rules.passwords = "users"
+    stored.protected_hosts["a.test"].access_rules.basic_auth = "users"
     (listed,) = service_routes([stored])
-    assert listed.options == {"passwords": ["users"], "protocol": ["h2c"]}
-    assert listed.summary == "port 80 (passwords, h2c)"
+    assert listed.options == {"basic_auth": ["users"], "protocol": ["h2c"]}
+    assert listed.summary == "port 80 (basic_auth, h2c)"
 
 
 def test_a_plan_shows_new_passwords() -> None:
     """The file reads the same."""
     old, new = (
-        EndpointSpec(routes=[Route(host="a.test", access_rules=AccessRules(passwords="users", passwords_id=each))])
+        EndpointSpec(routes=[Route(host="a.test", access_rules=AccessRules(basic_auth="users", basic_auth_id=each))])
         for each in "ab"
     )
     (change,) = field_changes(old, new)
-    assert (change.path, change.new_value) == ("x-orch.routes[a.test].passwords", "new content")
+    assert (change.path, change.new_value) == ("x-orch.routes[a.test].basic_auth", "new content")
 
 
 def test_the_query_of_a_login_is_not_a_part_of_its_path() -> None:
     """The route may have exactly that path."""
     stored = Service(spec=service("x-orch: {routes: a.test/verify}"))
-    assert LoginTargets(lambda _host: [stored]).find(AccessRules(login="a.test/verify?group=a"))
+    assert LoginTargets(lambda _host: [stored]).find(AccessRules(forward_auth="a.test/verify?group=a"))
 
 
 @pytest.mark.parametrize("line", [b"ann:one\n", b"#\n"])

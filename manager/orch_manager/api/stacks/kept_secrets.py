@@ -36,7 +36,7 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
     stack = reader.get(Stack, stack_id) or Stack()
     for route in keep_access_rules(reader, stack, specs):
         _declare_secret(stack, release, route.access_rules)
-        kept.add(route.access_rules.passwords)
+        kept.add(route.access_rules.basic_auth)
     for route in (route for spec in specs for route in spec.endpoint.routes):
         if route.certificate_id and (present := certified.get(route.host)):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
@@ -59,13 +59,13 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
 
 def _declare_secret(stack: Stack, release: StackRelease, rules: AccessRules) -> None:
     """Adds the rules' secret to a release as the stack declared it. The stored one may have been pruned since."""
-    name = rules.passwords
+    name = rules.basic_auth
     for source in (stack.current, *stack.history):
-        if source.secret_ids.get(name) == rules.passwords_id:
+        if source.secret_ids.get(name) == rules.basic_auth_id:
             if name not in release.secret_ids:
                 release.spec.secrets.extend(each for each in source.spec.secrets if each.annotations.name == name)
                 release.spec.secrets.sort(key=lambda each: each.annotations.name)
-            release.secret_ids[name] = rules.passwords_id
+            release.secret_ids[name] = rules.basic_auth_id
             return
 
 

@@ -48,6 +48,7 @@ MANAGERS, WORKER = {1, 2, 3}, 4
 HOST, PROTECTED_HOST = "app.internal", "protected.internal"
 #: Half the default, so that the upgrade outlasts a lease that nobody renews.
 LEASE_MS = 30_000
+#: Both versions deploy it, so its access rules have the old keys.
 STACK = """
 services:
   web:
@@ -60,7 +61,9 @@ services:
     stop_signal: KILL
     x-orch:
       stop_delay: 0s
-      routes: [{host: app.internal, port: 80}, {host: protected.internal, port: 80, allow: [192.0.2.0/24]}]
+      routes:
+        - {host: app.internal, port: 80}
+        - {host: protected.internal, port: 80, allow: [192.0.2.0/24], public: [/hooks]}
     deploy: {mode: global, restart_policy: {delay: 0s}}
   proxied:
     image: test:1

@@ -41,14 +41,14 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         return {site.post("/api", headers=basic(f"ann:{password}")).status for site in sites}
 
     with knocking(sites[1:2], ("/", "/api")) as knocks:
-        deploy("first", allow=["192.0.2.0/24"])
+        deploy("first", allow_ips=["192.0.2.0/24"])
         knocks.wait_for(403)
         tasks = {task.id for task in playground.running()}
 
         # A deploy ends only when every node has the change.
-        deploy("first", passwords="users")
+        deploy("first", basic_auth="users")
         assert statuses("first") == {200}
-        deploy("second", passwords="users")
+        deploy("second", basic_auth="users")
         assert (statuses("first"), statuses("second")) == ({401}, {200})
         assert "keeps its latest access rules" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
         assert (statuses("first"), statuses("second")) == ({401}, {200})
@@ -103,12 +103,12 @@ def test_access_rules_outlast_dockers_commands_and_a_restore(tmp_path: Path, bus
         with route_lab(playground) as lab:
             for word in ("first", "second"):
                 docker("secret", "create", word, "-", stdin=f"ann:{word}")
-            deploy(1, ",passwords=first")
+            deploy(1, ",basic_auth=first")
             site = Site(host, str(playground.node.address), lab.local_root())
             wait_for(lambda: admitted() == {"first"}, "the access rules")
             with knocking([site]) as knocks:
                 for command in (("rollback",), ("update", "--rollback")):
-                    deploy(2, ",passwords=second")
+                    deploy(2, ",basic_auth=second")
                     docker("service", *command, "--detach", "shop_admin")
                     wait_for(has_succeeded, "the rollback", 60)
                     result = docker("service", "update", "--detach", "--label-add", f"by={command[0]}", "shop_admin")

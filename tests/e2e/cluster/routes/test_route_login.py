@@ -37,7 +37,11 @@ def test_a_browser_signs_in(lab: Lab) -> None:
     lab.playground.orch("image", "build", "--tag", "login:1", str(image))
     login = service({"host": HOST, "path": "/oauth2", "port": 4180}) | {"image": "login:1", "command": OPTIONS}
     del login["healthcheck"]
-    lab.deploy("wiki", web=service({"host": HOST, "login": f"{HOST}/oauth2/check", "public": ["/oauth2"]}), login=login)
+    lab.deploy(
+        "wiki",
+        web=service({"host": HOST, "forward_auth": f"{HOST}/oauth2/check", "public_paths": ["/oauth2"]}),
+        login=login,
+    )
     sites = lab.sites(HOST)
     wait_for(lambda: all(site.post().status == 403 for site in sites), "the page of the login service")
 

@@ -43,10 +43,10 @@ WAYS = ("file", "flag", "label")
 
 def declare(playground: Playground, *allowed: str) -> None:
     """Creates or updates one service in each of `WAYS`."""
-    options = {"port": 8080, "passwords": "route_users", "login": LOGIN, "public": "/hooks"}
+    options = {"port": 8080, "basic_auth": "route_users", "forward_auth": LOGIN, "public_paths": "/hooks"}
     options |= {"sticky": "true", "protocol": "h2c", "hsts": "30d"}
-    line = ",".join([*(f"{key}={value}" for key, value in options.items()), *(f"allow={each}" for each in allowed)])
-    route = {"host": "file.example.com", "allow": allowed, **options}
+    line = ",".join([*(f"{key}={value}" for key, value in options.items()), *(f"allow_ips={each}" for each in allowed)])
+    route = {"host": "file.example.com", "allow_ips": allowed, **options}
     services = {
         "web": {"image": "h2c:1", "deploy": {"replicas": 2}, "x-orch": {"routes": [route]}},
         "sso": {"image": "h2c:1", "x-orch": {"routes": [{"host": "sso.example.com", "port": 8081}]}},
@@ -101,7 +101,8 @@ def test_each_option_works_in_a_file_a_flag_and_a_label(lab: Lab) -> None:
         for way in WAYS:
             check_options(lab.sites(f"{way}.example.com"))
         listed = playground.orch("route", "ls").stdout
-        assert listed.count("port 8080 (allow, passwords, login, public paths, sticky, h2c, hsts)") == len(WAYS)
+        summary = "port 8080 (allow_ips, basic_auth, forward_auth, public_paths, sticky, h2c, hsts)"
+        assert listed.count(summary) == len(WAYS)
         assert STRANGERS in playground.orch("service", "inspect", "--pretty", "label_web").stdout
 
         declare(playground, STRANGERS)

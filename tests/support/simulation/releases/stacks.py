@@ -105,7 +105,7 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
         deploy["placement"]["constraints"] = [f"node.id == {file.node}"]
     if file.program == "unplaceable":
         deploy["placement"]["constraints"] = ["node.labels.disk == ssd"]
-    rules = {"allow": file.allowed} if shape.protected and file.allowed else {}
+    rules = {"allow_ips": file.allowed} if shape.protected and file.allowed else {}
     options = [
         (shape.health_check, site, "healthcheck", {"test": ["CMD", "true"], "interval": "1s"}),
         (shape.port, site, "ports", [f"{PUBLISHED_PORT}:{file.port}"]),

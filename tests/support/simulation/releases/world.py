@@ -142,7 +142,7 @@ class World(Cluster):
             await self.history(),
             await self.api.cluster.status("shop"),
             frozenset(
-                tuple(each.protected_hosts[HOST].allow) if HOST in each.protected_hosts else () for each in routed
+                tuple(each.protected_hosts[HOST].allow_ips) if HOST in each.protected_hosts else () for each in routed
             ),
         )
 

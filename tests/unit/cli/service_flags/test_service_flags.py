@@ -171,21 +171,21 @@ def test_route_flags() -> None:
 
 def test_replacing_a_route_does_not_drop_its_access_rules_by_accident() -> None:
     """Both pieces of advice work."""
-    stored = built("--route a.test,passwords=users web")
-    with pytest.raises(UsageError, match="add passwords=users to keep its access rules"):
+    stored = built("--route a.test,basic_auth=users web")
+    with pytest.raises(UsageError, match="add basic_auth=users to keep its access rules"):
         built("web --route-add a.test,port=81", stored)
-    assert built("web --route-add a.test,port=81,passwords=users", stored).endpoint.routes[0].port == 81
+    assert built("web --route-add a.test,port=81,basic_auth=users", stored).endpoint.routes[0].port == 81
     (opened,) = built("web --route-add a.test --route-rm a.test", stored).endpoint.routes
     assert not opened.HasField("access_rules")
 
 
 def test_adding_an_access_rule_does_not_drop_another() -> None:
     """The advice has all that the route would lose, including the port that the managers cannot find again."""
-    stored = built("--route a.test,port=81,passwords=users,public=/hooks web")
-    with pytest.raises(UsageError, match="add port=81,passwords=users,public=/hooks to keep its access rules"):
-        built("web --route-add a.test,allow=10.0.0.0/8", stored)
-    (swapped,) = built("web --route-add a.test,allow=10.0.0.0/8 --route-rm a.test", stored).endpoint.routes
-    assert (swapped.access_rules.passwords, list(swapped.access_rules.allow)) == ("", ["10.0.0.0/8"])
+    stored = built("--route a.test,port=81,basic_auth=users,public_paths=/hooks web")
+    with pytest.raises(UsageError, match="add port=81,basic_auth=users,public_paths=/hooks to keep its access rules"):
+        built("web --route-add a.test,allow_ips=10.0.0.0/8", stored)
+    (swapped,) = built("web --route-add a.test,allow_ips=10.0.0.0/8 --route-rm a.test", stored).endpoint.routes
+    assert (swapped.access_rules.basic_auth, list(swapped.access_rules.allow_ips)) == ("", ["10.0.0.0/8"])
 
 
 def test_replacing_a_route_names_the_options_that_it_loses() -> None:
@@ -198,9 +198,9 @@ def test_replacing_a_route_names_the_options_that_it_loses() -> None:
 def test_an_unchanged_label_does_not_replace_newer_access_rules() -> None:
     """A rollback restores the label but keeps the access rules, and a new port makes orch read the label again."""
     stored = built("--label orch.routes=a.test web")
-    stored.endpoint.routes[0].access_rules.passwords = "users"
+    stored.endpoint.routes[0].access_rules.basic_auth = "users"
     spec, warnings = build_spec(parse("service", "update", ["web", "--publish-add", "81:80"], "")[1], stored)
-    assert spec.endpoint.routes[0].access_rules.passwords == "users"
+    assert spec.endpoint.routes[0].access_rules.basic_auth == "users"
     assert "other access rules than the label" in warnings[0]
 
 

@@ -24,7 +24,7 @@ class _CountingState(PendingState):
 
 def _protected(name: str) -> Service:
     service = Service(id=name, spec={"annotations": {"name": name}})
-    route = service.spec.endpoint.routes.add(host=f"{name}.x.test", access_rules={"login": "auth.x.test/verify"})
+    route = service.spec.endpoint.routes.add(host=f"{name}.x.test", access_rules={"forward_auth": "auth.x.test/verify"})
     service.protected_hosts[route.host].access_rules.CopyFrom(route.access_rules)
     return service
 

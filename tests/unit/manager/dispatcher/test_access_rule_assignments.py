@@ -33,7 +33,7 @@ class ProtectedEdge(Edge):
         service.stack_id = "shop"
         service.ClearField("protected_hosts")
         if secret_id:
-            service.protected_hosts[HOST].access_rules.passwords_id = secret_id
+            service.protected_hosts[HOST].access_rules.basic_auth_id = secret_id
         self.state.put(service)
         self.feed.service_changed("web")
 
@@ -76,7 +76,7 @@ def test_a_covered_host_reaches_each_revision_as_its_wildcard_does() -> None:
     service = Service(
         spec={"endpoint": {"routes": [{"host": "*.example.com", "port": 80}]}}, wildcard_served_hosts=[HOST]
     )
-    service.protected_hosts[HOST].access_rules.passwords_id = "users"
+    service.protected_hosts[HOST].access_rules.basic_auth_id = "users"
     header = ServiceEndpoints(routes=service.spec.endpoint.routes)
     header.targets[1].ports["*.example.com"] = 81
     header.targets[1].protocols["*.example.com"] = ROUTE_PROTOCOL_H2C
@@ -89,11 +89,11 @@ def test_a_wait_notices_every_option() -> None:
     """Each option of a route or its access rules changes the digest that nodes confirm."""
     options: list[dict[str, Any]] = [{}, {"sticky": True}, {"protocol": ROUTE_PROTOCOL_H2C}, {"hsts_s": 0}]
     variants = (
-        {"allow": ["::/0"]},
-        {"passwords_id": "a"},
-        {"passwords_id": "b"},
-        {"login": "a"},
-        {"public": ["/a"]},
+        {"allow_ips": ["::/0"]},
+        {"basic_auth_id": "a"},
+        {"basic_auth_id": "b"},
+        {"forward_auth": "a"},
+        {"public_paths": ["/a"]},
     )
     routes = [Route(host=HOST, **each) for each in options] + [Route(host=HOST, access_rules=each) for each in variants]
     digests = set()

@@ -16,7 +16,7 @@ from support.status.snapshots import HOST, routed
 def protected(login: str, owner: str = "") -> Snapshot:
     snapshot = routed()
     service = snapshot.services["s"]
-    service.protected_hosts[HOST].access_rules.login = login
+    service.protected_hosts[HOST].access_rules.forward_auth = login
     service.protected_hosts[HOST].login_owner = owner or owner_key(service)
     return snapshot
 
@@ -29,7 +29,7 @@ def protected(login: str, owner: str = "") -> Snapshot:
         (Service(spec={"annotations": {"name": "other"}}), "now leads to service other"),
         (Service(stopped_since_unix_ms=1), "auth is stopped"),
         (
-            Service(protected_hosts={"auth.test": {"access_rules": {"allow": ["::/0"]}}}),
+            Service(protected_hosts={"auth.test": {"access_rules": {"allow_ips": ["::/0"]}}}),
             "is behind the access rules of another stack",
         ),
         (Service(spec={"endpoint": {"routes": [{"host": "*.test"}]}}), "has no route of its own"),

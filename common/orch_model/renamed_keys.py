@@ -1,0 +1,36 @@
+"""The keys and labels of stack files that have been renamed. Their old names keep working, without a warning.
+
+Whatever reads keys passes them through `current_key`, so the rest of orch knows only the new names. A label is the
+user's data and stays as it was written, so that deploying an old file again changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container
+from typing import Final
+
+#: The new name of each key and label that orch 0.2.0 knew by another name.
+RENAMED_KEYS: Final = {
+    "allow": "allow_ips",
+    "passwords": "basic_auth",
+    "login": "forward_auth",
+    "public": "public_paths",
+}
+
+
+def current_key(key: str, known: Container[str]) -> str:
+    """Returns the new name of a renamed key, and any other key unchanged.
+
+    Args:
+        key: the key as the user wrote it.
+        known: the keys that are valid in its place. Elsewhere, a word such as ``public`` is not a renamed key.
+    """
+    new = RENAMED_KEYS.get(key, key)
+    return new if new in known else key
+
+
+def check_one_name_each(keys: Collection[str], known: Container[str]) -> None:
+    """Raises ValueError if the keys of one mapping include both names of a `known` key."""
+    for old, new in RENAMED_KEYS.items():
+        if new in known and old in keys and new in keys:
+            raise ValueError(f"{old} is the old name of {new}, and both are given: keep only {new}")
