@@ -44,7 +44,7 @@ def is_newer(version: str, than: str) -> bool:
 def stopped_managers(nodes: Iterable[Node], info: ClusterInfoResponse) -> list[Node]:
     """Returns the ready nodes whose manager cannot run until it is upgraded.
 
-    A leader of a later feature release has converted the state, and an older manager stops when it reads that.
+    A leader of a later feature release has migrated the schema, and an older manager stops when it reads that.
     """
 
     def feature_release(node: Node) -> list[int]:

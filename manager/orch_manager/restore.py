@@ -24,7 +24,7 @@ from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import snapshot_writer
 from orch_manager.store.tables import State
-from orch_manager.upgrade.conversion import read_converted
+from orch_manager.upgrade.schema_migration import read_migrated
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, Node, VolumeCopy
@@ -52,7 +52,9 @@ class Restored:
 
 
 def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = None, only_node: str = "") -> Restored:
-    """Builds the state and identity from a backup. A backup of the previous feature release is converted first.
+    """Builds the state and identity from a backup.
+
+    A backup of the previous feature release goes through the schema migration first.
 
     Args:
         backup: the state.
@@ -65,14 +67,14 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
         FailedPrecondition: its cluster has no certificate authority.
     """
     try:
-        converted = read_converted(backup.data, now_unix_ms)
+        migrated = read_migrated(backup.data, now_unix_ms)
     except StateUnsupported as error:
         raise InvalidArgument("cannot use the backup", error.reason, error.advice) from error
     except StoreError as error:
         raise InvalidArgument(
             "cannot use the backup", str(error), "restore it with the version that created it"
         ) from error
-    items = [item for kind in KINDS for item in converted.all(kind)]
+    items = [item for kind in KINDS for item in migrated.all(kind)]
     cluster = next((item for item in items if isinstance(item, Cluster)), None)
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")

@@ -1218,7 +1218,7 @@ class Placement(_message.Message):
     max_replicas_per_node: _builtins.int
     """0: no limit."""
     image_architecture: _builtins.str
-    """Read only by the conversion from 0.2.0, which replaces it with TaskSpec.image_platforms."""
+    """Read only by the schema migration from 0.2.0, which replaces it with TaskSpec.image_platforms."""
     ignore_volume_location: _builtins.bool
     """`x-orch.volume: any`: tasks need not stay on the node that holds their named local volumes."""
     platforms_from_image: _builtins.bool

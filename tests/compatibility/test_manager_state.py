@@ -34,7 +34,7 @@ from orch_manager.clock import SystemClock
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS
-from orch_manager.upgrade import conversion
+from orch_manager.upgrade import schema_migration
 from orch_proto.control_pb2 import CHANGE_KIND_NONE
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Secret
@@ -107,7 +107,7 @@ def test_etcd_prefix(release: Release, tmp_path: Path) -> None:
 
 def test_backup(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restore has the recorded objects, apart from roles and join tokens, and a CA that the nodes trust."""
-    monkeypatch.setattr(conversion, "STEPS", ())  # They change objects on purpose, and have tests of their own.
+    monkeypatch.setattr(schema_migration, "STEPS", ())  # They change objects on purpose, and have tests of their own.
     restored = restore.restore(backup_of(release), release.expected["unix_ms"])
     asyncio.run(restore.write(restored, tmp_path / "restored", "", DatastoreSpec(), overwrite=False))
     found = asyncio.run(stored_objects(release, tmp_path / "restored"))
@@ -115,7 +115,7 @@ def test_backup(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     clusters = deepcopy(release.expected["objects"]["Cluster"])
     tokens = restored.cluster.root_ca.join_tokens
     clusters[restored.cluster.id]["root_ca"]["join_tokens"] = {"worker": tokens.worker, "manager": tokens.manager}
-    del clusters[restored.cluster.id]["meta"], clusters[restored.cluster.id]["schema_version"]  # it was converted
+    del clusters[restored.cluster.id]["meta"], clusters[restored.cluster.id]["schema_version"]  # it was migrated
     # A volume may have moved back since the backup, so a restore must keep its old copies.
     copies = json.loads(json.dumps(release.expected["objects"]["VolumeCopy"]).replace("_SUPERSEDED", "_DIVERGED"))
     changed = {"Node": nodes, "Cluster": clusters, "VolumeCopy": copies}
@@ -127,7 +127,7 @@ def test_backup(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("source", ["directory", "backup"])
 def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str) -> None:
-    """A manager converts the state, serves its history, and finds nothing to change in the same stack file."""
+    """A manager migrates the schema, serves its history, and finds nothing to change in the same stack file."""
     state = release.unpack("node-1", tmp_path) / "state"
     identity = IdentityStore(state).load()
     assert identity is not None

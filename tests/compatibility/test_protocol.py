@@ -19,7 +19,9 @@ def test_a_release_is_recorded() -> None:
 def test_stored_messages_are_unchanged(release: Release) -> None:
     """None of their fields and enum values is removed, renumbered or retyped."""
     broken = broken_storage(release.protocol, current())
-    assert not broken, "keep a stored field until after the next feature release, so that the conversion can read it"
+    assert not broken, (
+        "keep a stored field until after the next feature release, so that the schema migration can read it"
+    )
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
@@ -109,7 +111,10 @@ def test_a_removal_is_found_and_an_addition_is_not(path: str, members: str) -> N
 
 
 def test_the_rest_of_the_protocol_may_change() -> None:
-    """So may a field of an upgrade's call, if its number is never used again. A stored field stays for conversions."""
+    """So may a field of an upgrade's call, if its number is never used again.
+
+    A stored field stays for schema migrations.
+    """
 
     def retire(message: Any) -> None:
         number = message.field.pop().number

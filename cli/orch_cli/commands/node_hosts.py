@@ -17,7 +17,7 @@ from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
 from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_host
-from orch_cli.hosts.steps import check_conversion, install, refuse, report, settled_view, wait_until_ready
+from orch_cli.hosts.steps import check_schema_migration, install, refuse, report, settled_view, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
 from orch_model.nodes import node_role
@@ -178,7 +178,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
         upgrade = _Upgrade(cluster, logins, own_id, skip_down=arguments.skip_down, force=arguments.force)
         plan = await upgrade.pending()
         if any(map(is_manager, plan)):
-            await check_conversion(cluster)
+            await check_schema_migration(cluster)
         destinations = {own_id: ""}  # this host needs no ssh
         for name, destination in parse_pairs(arguments.ssh, "destination").items():
             ssh_command(destination)  # refuses an invalid one before any login
@@ -224,7 +224,8 @@ class _Upgrade:
         """Logs in to the nodes. Raises `CliError` if one can neither be upgraded nor left out."""
         failed = [node for node in plan if not await _succeeds(self._check(node, destinations[node.id]))]
         if failed and self._skip_down:
-            # Until its node counts as down, an old manager without power looks like one that the conversion stopped.
+            # Until its node counts as down, an old manager without power looks like one that the schema migration
+            # stopped.
             info = await self._cluster.cluster.info()
             self._skipped = {node.id for node in failed if decisions.trouble(node, info)}
         if any(node.id not in self._skipped for node in failed):

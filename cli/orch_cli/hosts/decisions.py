@@ -154,7 +154,7 @@ def upgrade_order(nodes: Sequence[Node], info: ClusterInfoResponse, version: str
     """Returns the healthy nodes that need a version: the other managers, the leader, and then the workers.
 
     This machine's node goes first in its role, because its daemon may be older than the files that it starts from.
-    Managers that cannot read the converted state go before all others, because that restores fault tolerance.
+    Managers that cannot read the new schema go before all others, because that restores fault tolerance.
     """
     stopped = stopped_managers(nodes, info)
 

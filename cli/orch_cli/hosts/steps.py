@@ -110,11 +110,11 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
         await asyncio.sleep(_POLL_S)
 
 
-async def check_conversion(cluster: orch.Client) -> None:
-    """Has this version's manager code convert a backup of the cluster in memory, which changes nothing.
+async def check_schema_migration(cluster: orch.Client) -> None:
+    """Runs this version's schema migration on a backup of the cluster in memory, which changes nothing.
 
     Raises:
-        CliError: the conversion fails, as it would on the leader.
+        CliError: the schema migration fails, as it would on the leader.
     """
     backup = io.BytesIO()
     await cluster.cluster.backup(backup)
@@ -123,7 +123,7 @@ async def check_conversion(cluster: orch.Client) -> None:
     _, errors = await process.communicate(backup.getvalue())
     if process.returncode:
         reason = errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {process.returncode}"
-        why = f"a dry run of the conversion of its state has failed: {reason}"
+        why = f"a dry run of the schema migration has failed: {reason}"
         raise CliError("cannot upgrade the cluster", why, "nothing was changed; please report this as a bug")
 
 

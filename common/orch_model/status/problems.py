@@ -184,7 +184,9 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
 def _lost_manager(snapshot: Snapshot, node: Node) -> tuple[str, str, str, str]:
     """Returns the summary, cause, advice and command for a node that is up, but whose manager is unreachable."""
     if node in stopped_managers(snapshot.nodes.values(), snapshot.info):
-        cause = f"it runs orch {node.description.engine.version}, which cannot read the converted state"
+        cause = (
+            f"it runs orch {node.description.engine.version}, which cannot read the state since the schema migration"
+        )
         advice = "Check that its host is up. Then continue the upgrade from a manager that has the new version."
         return "cannot work as a manager until it is upgraded", cause, advice, "orch node upgrade"
     cause = f"its manager does not answer at {node.manager.address}"

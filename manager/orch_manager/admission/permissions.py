@@ -1,7 +1,7 @@
 """Keeps a team's specs to its own objects and its permissions, whoever writes them.
 
-A write of a spec, a change of a team and the conversion of old state all ask `TeamPermissions`. So every stored spec
-and every unfinished task of a team fits, and nothing needs to be protected from its own team.
+A write of a spec, a change of a team and the schema migration of old state all ask `TeamPermissions`. So every stored
+spec and every unfinished task of a team fits, and nothing needs to be protected from its own team.
 """
 
 from __future__ import annotations

@@ -237,7 +237,7 @@ def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
         if edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
             edited.update_status.started_at_unix_ms = now_ms  # the wait does not count towards the rollout
             edited.idle_since_unix_ms = 0
-    # Before the conversion only the message is stored, so comparing more would repeat this write for ever.
+    # Before the schema migration only the message is stored, so comparing more would repeat this write for ever.
     elif found.message != service.wait.message:
         edited.wait.reason = found.reason
         edited.wait.service = found.service

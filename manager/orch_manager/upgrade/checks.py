@@ -9,7 +9,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def stamp(cluster: Cluster) -> None:
-    """Records in a new or converted cluster that its state has this version's form."""
+    """Records in a new cluster, or after a schema migration, that its state has this version's form."""
     cluster.schema_version = versions.SCHEMA_VERSION
 
 

@@ -19,7 +19,7 @@ from orch_rpc.errors import Unavailable
 from orch_rpc.method_access import method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
-_CONVERSION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
+_SCHEMA_MIGRATION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
 #: The methods that are served on the old form, besides those that need no state. None of them writes to the store.
 SERVED_ON_OLD_FORM: Final = frozenset(
     (
@@ -49,7 +49,10 @@ SERVED_ON_OLD_FORM: Final = frozenset(
 
 
 class UpgradeGate(Interceptor):
-    """The interceptor that makes calls wait briefly for the conversion. It runs after forwarding and authorisation."""
+    """The interceptor that makes calls wait briefly for the schema migration.
+
+    It runs after forwarding and authorisation.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -68,13 +71,13 @@ class UpgradeGate(Interceptor):
             return handler
 
         async def admit(request: Any) -> None:
-            if await self._wait_for_conversion():
+            if await self._wait_for_schema_migration():
                 return
             if handler.request_streaming:
                 await wait_for_first_request(request)
             raise Unavailable(
                 "this manager cannot serve the request during the upgrade",
-                "the state is converted only when the last manager is upgraded; nothing was changed",
+                "the schema migration runs only when the last manager is upgraded; nothing was changed",
                 "finish the upgrade with `orch node upgrade`, or use a manager that is not upgraded yet",
             )
 
@@ -93,10 +96,10 @@ class UpgradeGate(Interceptor):
 
         return with_behaviour(handler, wrap)
 
-    async def _wait_for_conversion(self) -> bool:
-        """Returns whether the state has been converted within a few seconds."""
+    async def _wait_for_schema_migration(self) -> bool:
+        """Returns whether the schema migration has finished within a few seconds."""
         with closing(self._store.signal(Cluster)) as signal, suppress(TimeoutError):
-            async with asyncio.timeout(_CONVERSION_WAIT_S):
+            async with asyncio.timeout(_SCHEMA_MIGRATION_WAIT_S):
                 while has_old_form(self._store):
                     await signal.wait()
         return not has_old_form(self._store)

@@ -1,4 +1,4 @@
-"""Steps of the conversion for the fields that 0.2.0 kept in the objects that 0.1.0 had created."""
+"""Steps of the schema migration for the fields that 0.2.0 kept in the objects that 0.1.0 had created."""
 
 from orch_manager.state.image_platforms import of_architecture, platforms_of, set_platforms
 from orch_manager.store.schema import copy_of
@@ -8,14 +8,14 @@ from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.specs_pb2 import TaskSpec
 
 
-def convert_image_architectures(transaction: Transaction) -> None:
+def migrate_image_architectures(transaction: Transaction) -> None:
     """Replaces `Placement.image_architecture` with `TaskSpec.image_platforms`, which the scheduler reads."""
     items: list[Service | Task | Stack] = [*transaction.all(Service), *transaction.all(Task), *transaction.all(Stack)]
     for item in items:
         if any(spec.placement.image_architecture for spec in _task_specs(item)):
             edited = copy_of(item)
             for spec in _task_specs(edited):
-                _convert_image_architecture(spec)
+                _migrate_image_architecture(spec)
             transaction.update(edited)
 
 
@@ -27,7 +27,7 @@ def _task_specs(item: Service | Task | Stack) -> list[TaskSpec]:
     return [service.task for release in (item.current, *item.history) for service in release.spec.services]
 
 
-def _convert_image_architecture(spec: TaskSpec) -> None:
+def _migrate_image_architecture(spec: TaskSpec) -> None:
     if not spec.placement.image_architecture:
         return
     set_platforms(spec, platforms_of(spec) or of_architecture(spec.placement.image_architecture))

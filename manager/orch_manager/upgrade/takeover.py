@@ -1,7 +1,7 @@
 """What a manager does when it wins an election while the state has the old form.
 
 It never runs the leader's services on that form. It transfers the leadership to an old manager if it can, so that an
-interrupted upgrade costs no fault tolerance. Otherwise it converts the state, which stops every old manager.
+interrupted upgrade costs no fault tolerance. Otherwise it migrates the schema, which stops every old manager.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from orch_consensus.datastore import Member, Role, Suffrage
 from orch_consensus.errors import MembershipError, ProposalError, StateUnsupported
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.store.store import Store
-from orch_manager.upgrade.conversion import convert
+from orch_manager.upgrade.schema_migration import migrate_schema
 from orch_manager.upgrade.versions import has_old_form, schema_service_name
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_proto import defaults
@@ -48,7 +48,7 @@ class Action(Enum):
     """What the elected manager does next."""
 
     TRANSFER = auto()
-    CONVERT = auto()
+    MIGRATE_SCHEMA = auto()
     WAIT = auto()
 
 
@@ -57,15 +57,15 @@ def next_action(voters: Collection[Voter], quorum: int, *, is_transfer_overdue: 
 
     Args:
         voters: all voting managers, including this one.
-        quorum: how many managers the cluster needs. After the conversion, only new managers count.
+        quorum: how many managers the cluster needs. After the schema migration, only new managers count.
         is_transfer_overdue: whether the old managers have had their time to take over.
     """
-    can_convert = sum(voter is Voter.NEW for voter in voters) >= quorum
-    if can_convert and is_transfer_overdue:
-        return Action.CONVERT
+    can_migrate = sum(voter is Voter.NEW for voter in voters) >= quorum
+    if can_migrate and is_transfer_overdue:
+        return Action.MIGRATE_SCHEMA
     if Voter.OLD in voters:
         return Action.TRANSFER
-    return Action.CONVERT if can_convert else Action.WAIT
+    return Action.MIGRATE_SCHEMA if can_migrate else Action.WAIT
 
 
 class Takeover:
@@ -101,7 +101,7 @@ class Takeover:
         if not has_old_form(self._store):
             return True
         self._leader.postpone(
-            "an upgrade is in progress, and the elected manager has not converted the state yet",
+            "an upgrade is in progress, and the elected manager has not run the schema migration yet",
             "try again soon; if this persists, start and unlock all managers",
         )
         loop = asyncio.get_running_loop()
@@ -117,11 +117,11 @@ class Takeover:
                 self._leader.postpone(error.reason, error.advice)
                 await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             except Exception as error:  # This manager must keep voting and serving backups, whatever a step raises.
-                _log.exception("upgrade.conversion_failed", error)
+                _log.exception("upgrade.schema_migration_failed", error)
                 self._leader.postpone(
-                    f"the elected manager has failed to convert the state of orch {PREVIOUS_RELEASE}",
-                    "report upgrade.conversion_failed in its log as a bug; the state is unchanged, so you can run "
-                    f"`orch backup save` and restore that backup with orch {PREVIOUS_RELEASE}",
+                    f"the elected manager has failed to migrate the schema of orch {PREVIOUS_RELEASE}",
+                    "report upgrade.schema_migration_failed in its log as a bug; the state is unchanged, "
+                    f"so you can run `orch backup save` and restore that backup with orch {PREVIOUS_RELEASE}",
                 )
                 await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             if self._is_leader_in(term) and has_old_form(self._store):
@@ -145,9 +145,9 @@ class Takeover:
             excluded = [each.node_id for each, voter in zip(members, voters, strict=True) if voter is not Voter.OLD]
             if await self._transfer_leadership(excluded):
                 _log.info("upgrade.leadership_returned")
-        elif action is Action.CONVERT:
-            await self._store.update(convert, reason="upgrade", in_thread=True, starts_batch=True)
-            _log.info("upgrade.converted")
+        elif action is Action.MIGRATE_SCHEMA:
+            await self._store.update(migrate_schema, reason="upgrade", in_thread=True, starts_batch=True)
+            _log.info("upgrade.schema_migrated")
 
     async def _ask(self, member: Member) -> Voter:
         """Asks a manager's health service, because the stored node versions are stale while no dispatcher runs."""

@@ -9,12 +9,12 @@ SCHEMA_VERSION: Final = 3
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
 SCHEMA_RELEASE: Final = "0.3.0.dev0"
 #: The oldest form that the store can load. It does not rise with `SCHEMA_VERSION`, because the snapshot and the log of
-#: a quiet cluster may begin several conversions ago.
+#: a quiet cluster may begin several schema migrations ago.
 OLDEST_LOADABLE_SCHEMA: Final = 2
 
 
 def has_old_form(reader: StoreReader) -> bool:
-    """Returns whether the state still has to be converted. An empty store has nothing to convert."""
+    """Returns whether the state still needs its schema migration. An empty store needs none."""
     return 0 < cluster_of(reader).schema_version < SCHEMA_VERSION
 
 

@@ -81,7 +81,7 @@ class Year:
             host.run(f"ssh-keyscan {addresses} >.ssh/known_hosts")
 
     def upgrade(self) -> None:
-        """This upgrade converts the state."""
+        """This upgrade migrates the schema."""
         self._first.check_out()
         self._upgrade_to(VERSION)
 

@@ -20,10 +20,10 @@ from support.etcd_server import EtcdServer
 from support.manager.manager_cluster import ManagerCluster, ManagerNode, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("upgrades keep containers running")]
-#: A manager whose conversion writes a field twice that the previous release does not know, and would crash on.
+#: A manager whose schema migration writes a field twice that the previous release does not know, and would crash on.
 MANAGER_WITH_A_STEP = """
 from orch_manager.__main__ import main
-from orch_manager.upgrade import conversion
+from orch_manager.upgrade import schema_migration
 from orch_proto.objects_pb2 import Node
 
 def step(transaction):
@@ -31,7 +31,7 @@ def step(transaction):
     node.MergeFromString(bytes.fromhex("807d01"))
     transaction.update(node)
 
-conversion.STEPS += (step, step)
+schema migration.STEPS += (step, step)
 main()
 """
 
@@ -71,7 +71,7 @@ async def upgrade(node: ManagerNode) -> None:
     await node.start()
 
 
-async def check_working(cluster: ManagerCluster, *, is_converted: bool) -> None:
+async def check_working(cluster: ManagerCluster, *, is_schema_migrated: bool) -> None:
     """Every running manager takes a write, which needs the leader's services. Only an old leader has the old form."""
 
     async def takes_writes() -> bool:
@@ -82,8 +82,8 @@ async def check_working(cluster: ManagerCluster, *, is_converted: bool) -> None:
 
     await until(takes_writes, "a working leader")
     leader = await cluster.leader()
-    assert (await leader.info()).cluster.schema_version == SCHEMA_VERSION - (not is_converted)
-    assert (leader.python == sys.executable) is is_converted
+    assert (await leader.info()).cluster.schema_version == SCHEMA_VERSION - (not is_schema_migrated)
+    assert (leader.python == sys.executable) is is_schema_migrated
 
 
 @pytest.mark.parametrize("count", [1, 2, pytest.param(5, marks=pytest.mark.long)])
@@ -96,7 +96,7 @@ def test_an_old_manager_leads_until_the_last_is_upgraded(
         async with old_cluster(tmp_path, python, count, datastore) as cluster:
             for upgraded in range(1, count + 1):
                 await upgrade(await cluster.leader())
-                await check_working(cluster, is_converted=upgraded == count)
+                await check_working(cluster, is_schema_migrated=upgraded == count)
                 assert len(cluster.alive()) == count
 
     asyncio.run(scenario())
@@ -112,10 +112,10 @@ def test_a_new_manager_returns_the_leadership(tmp_path: Path, python: str, datas
             await upgrade(new)
 
             async def has_won_an_election() -> bool:
-                await check_working(cluster, is_converted=False)
+                await check_working(cluster, is_schema_migrated=False)
                 leader = await cluster.leader()
                 await leader.stop()
-                await check_working(cluster, is_converted=False)
+                await check_working(cluster, is_schema_migrated=False)
                 await leader.start()
                 return "upgrade.leadership_returned" in new.log
 
@@ -126,7 +126,7 @@ def test_a_new_manager_returns_the_leadership(tmp_path: Path, python: str, datas
     asyncio.run(scenario())
 
 
-def test_new_managers_convert_when_the_last_old_one_fails(
+def test_new_managers_migrate_the_schema_when_the_last_old_one_fails(
     tmp_path: Path, python: str, datastore: DatastoreSpec | None
 ) -> None:
     """When the old manager returns, it stops with a clear message until it is upgraded."""
@@ -136,20 +136,20 @@ def test_new_managers_convert_when_the_last_old_one_fails(
             old, *others = cluster.nodes
             for node in others:
                 await upgrade(node)
-                await check_working(cluster, is_converted=False)
+                await check_working(cluster, is_schema_migrated=False)
             assert old.process is not None
             old.process.send_signal(signal.SIGSTOP)
             cluster.nodes.remove(old)
             try:
-                await check_working(cluster, is_converted=True)
+                await check_working(cluster, is_schema_migrated=True)
             finally:
                 cluster.nodes.append(old)
                 old.process.send_signal(signal.SIGCONT)
             assert await old.wait_for_exit()
             assert f"it has schema version {SCHEMA_VERSION}" in old.log
-            await check_working(cluster, is_converted=True)
+            await check_working(cluster, is_schema_migrated=True)
             await upgrade(old)
-            await check_working(cluster, is_converted=True)
+            await check_working(cluster, is_schema_migrated=True)
 
     asyncio.run(scenario())
 
@@ -161,9 +161,9 @@ def test_the_last_old_manager_can_be_demoted(tmp_path: Path, python: str, datast
         async with old_cluster(tmp_path, python, 2, datastore) as cluster:
             old, new = cluster.nodes
             await upgrade(new)
-            await check_working(cluster, is_converted=False)
+            await check_working(cluster, is_schema_migrated=False)
             await new.set_role(old.node_id, NODE_ROLE_WORKER)
             await old.wait_for_exit()
-            await check_working(cluster, is_converted=True)
+            await check_working(cluster, is_schema_migrated=True)
 
     asyncio.run(scenario())

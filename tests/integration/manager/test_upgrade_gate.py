@@ -20,7 +20,7 @@ from orch_manager.store.schema import unwrap
 from orch_manager.store.snapshot import read_snapshot
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade import conversion, gate, takeover
+from orch_manager.upgrade import gate, schema_migration, takeover
 from orch_manager.upgrade.versions import SCHEMA_VERSION
 from orch_model.status.problems import NO_LEADER
 from orch_proto import control_pb2 as control
@@ -82,10 +82,12 @@ def test_only_local_methods_are_served_on_the_old_form() -> None:
     assert local >= gate.SERVED_ON_OLD_FORM
 
 
-def test_a_failed_conversion_changes_nothing_and_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_schema_migration_changes_nothing_and_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Meanwhile no leader works, the errors and the status say why, and a backup has the old form."""
-    steps = [lambda transaction: transaction.create(Config(id="converted")), lambda _: 1 / 0]
-    monkeypatch.setattr(conversion, "STEPS", steps)
+    steps = [lambda transaction: transaction.create(Config(id="migrated")), lambda _: 1 / 0]
+    monkeypatch.setattr(schema_migration, "STEPS", steps)
     monkeypatch.setattr(takeover, "_RETRY_AFTER_FAILURE_S", 0.05)
 
     async def scenario() -> None:
@@ -94,13 +96,13 @@ def test_a_failed_conversion_changes_nothing_and_is_retried(tmp_path: Path, monk
 
             async def is_reported() -> bool:
                 problems = await client.cluster.status()
-                return any(each.key == NO_LEADER and "failed to convert" in each.cause for each in problems)
+                return any(each.key == NO_LEADER and "failed to migrate the schema" in each.cause for each in problems)
 
             await until(is_reported, "the status")
-            with raises_with(orch.Unavailable, "upgrade.conversion_failed"):
+            with raises_with(orch.Unavailable, "upgrade.schema_migration_failed"):
                 await write(stub, "refused")
             with monkeypatch.context() as patch, raises_with(orch.Unavailable, "orch node upgrade"), rpc_errors():
-                patch.setattr(gate, "_CONVERSION_WAIT_S", 0.05)
+                patch.setattr(gate, "_SCHEMA_MIGRATION_WAIT_S", 0.05)
                 await stub.ListLogins(control.ListLoginsRequest())
             assert await client.cluster.unlock_key() == ""
             await client.cluster.backup(backup := io.BytesIO())
@@ -111,7 +113,7 @@ def test_a_failed_conversion_changes_nothing_and_is_retried(tmp_path: Path, monk
 
             steps.pop()
             await stub.ListLogins(control.ListLoginsRequest())
-            assert manager.store.get(Config, "converted")
+            assert manager.store.get(Config, "migrated")
             await write(stub, "accepted")
             assert not await is_reported()
 

@@ -11,7 +11,7 @@ import pytest
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.leftovers import convert_image_architectures
+from orch_manager.upgrade.leftovers import migrate_image_architectures
 from orch_proto.control_pb2 import CHANGE_KIND_NONE, ApplyStackRequest, CreateRequest, Spec
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
@@ -237,19 +237,19 @@ def test_learning_the_platforms_is_not_a_change(images: Images, entry_point: str
 def test_the_architecture_that_the_last_release_recorded_lasts_as_long_as_its_image() -> None:
     """It restricts the nodes, is not a change for a deploy, and does not restrict the next image."""
 
-    def convert_from_the_old_form(transaction: Transaction) -> None:
+    def migrate_from_the_old_form(transaction: Transaction) -> None:
         for stored in (*transaction.all(Service), *transaction.all(Task)):
             item = transaction.edit(type(stored), stored.id)
             task = item.spec.task if isinstance(item, Service) else item.spec
             task.ClearField("image_platforms")
             task.placement.image_architecture = "arm64"
             transaction.update(item)
-        convert_image_architectures(transaction)
+        migrate_image_architectures(transaction)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.deploy(of_image("built"))
         before = copy_spec(cluster.web.spec), live_tasks(cluster)
-        await cluster.store.update(convert_from_the_old_form, reason="test")
+        await cluster.store.update(migrate_from_the_old_form, reason="test")
         await cluster.deploy(of_image("built"))
         await edit(cluster, lambda _spec: None)
         assert (cluster.web.spec, live_tasks(cluster)) == before

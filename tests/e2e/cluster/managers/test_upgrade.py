@@ -296,7 +296,7 @@ def check_old_leader(playground: Playground, old: int) -> None:
 
 
 def check_stopped_manager(playground: Playground, old: int) -> None:
-    """The new managers convert the state when the last old one restarts, and the status says why it stays away."""
+    """The new managers migrate the schema when the last old one restarts, and the status says why it stays away."""
     assert stop_leader(playground) == old
     wait_for(lambda: f"it has schema version {SCHEMA_VERSION}" in logs(playground), "the old manager to stop", 60)
     status = partial(playground.orch, "status", ok=False, node=min(MANAGERS - {old}))
@@ -304,7 +304,7 @@ def check_stopped_manager(playground: Playground, old: int) -> None:
 
 
 def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
-    """With converted state, an old worker and an old client work. Only the new command continues the upgrade."""
+    """After the schema migration, an old worker and an old client work. Only the new command continues the upgrade."""
     assert upgraded(playground) == MANAGERS
     assert playground.info().cluster.schema_version == SCHEMA_VERSION
     assert f"it runs {OLD_VERSION}" in playground.orch("node", "promote", f"node-{WORKER}", ok=False).stderr
@@ -395,7 +395,7 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
 @pytest.mark.needs("haproxy")
 @pytest.mark.parametrize("managers", [1, 2, 3])
 def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, managers: int) -> None:
-    """Without an interruption, the state is converted when the last manager restarts."""
+    """Without an interruption, the schema is migrated when the last manager restarts."""
     playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=managers, workers=1)
     hosts = OldHosts(playground)
     with ExitStack() as stack:
@@ -426,7 +426,7 @@ def test_the_last_old_manager_loses_power(tmp_path: Path) -> None:
         new = min(upgraded(playground))
         playground.power_off(old)
         status = partial(playground.orch, "status", ok=False, node=new)
-        wait_for(lambda: "until it is upgraded" in status().stdout, "the conversion", 60)
+        wait_for(lambda: "until it is upgraded" in status().stdout, "the schema migration", 60)
 
         assert "no node was upgraded" in hosts.upgrade(through=new).stderr
         result = hosts.upgrade("--skip-down", through=new)

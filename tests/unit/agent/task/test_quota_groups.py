@@ -7,7 +7,7 @@ from orch_proto.specs_pb2 import Team
 
 
 def test_each_team_with_a_quota_has_a_group() -> None:
-    """A converted team keeps the group in which its tasks already run."""
+    """A team from before a schema migration keeps the group in which its tasks already run."""
     teams = {
         "shop": Team(name="shop", memory_bytes=5),
         "blog": Team(name="blog", tasks=1, former_prefix="blog-"),

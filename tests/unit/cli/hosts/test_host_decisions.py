@@ -114,7 +114,7 @@ def test_a_node_that_is_down_stops_the_upgrade_unless_it_is_skipped() -> None:
         assert order(*nodes) == ["m1", "w2"]
 
 
-def test_a_manager_that_has_stopped_at_the_converted_state_is_upgraded_without_options() -> None:
+def test_a_manager_that_has_stopped_at_the_new_schema_is_upgraded_without_options() -> None:
     """Its restart costs no quorum. Under an old leader, the same manager is missing for another reason."""
     nodes = node("m1", NEW), node("m2", NEW), node("m3"), node("w1")
     info = cluster(*nodes)

@@ -48,8 +48,8 @@ def test_an_unfinished_upgrade_is_a_warning() -> None:
     assert find_problems(snapshot) == []
 
 
-def test_a_manager_that_cannot_read_the_converted_state_needs_its_upgrade() -> None:
-    """A patch release converts nothing, so it cannot be the reason why a manager is unreachable."""
+def test_a_manager_that_cannot_read_the_new_schema_needs_its_upgrade() -> None:
+    """A patch release migrates no schema, so it cannot be the reason why a manager is unreachable."""
     snapshot = healthy(3, replicas=0)
     snapshot.info.members[1].reachable, snapshot.info.tolerates = False, 0
     snapshot.nodes["n2"].description.engine.version = "0.2.0"

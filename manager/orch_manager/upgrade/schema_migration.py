@@ -1,4 +1,4 @@
-"""Converts the state of the previous feature release. No other code turns the old form into the new one.
+"""The schema migration from the previous feature release. No other code turns the old form into the new one.
 
 To change the stored form, add a step to `STEPS`. docs/internals/development.md has the rules for steps.
 """
@@ -24,13 +24,13 @@ from orch_proto.objects_pb2 import Cluster
 #: The steps, in order. Each writes with `create`, `update` and `delete`, and sees what the earlier steps have written.
 #: A step runs in a thread and may be repeated, so it must have no other effect.
 STEPS: Final[tuple[Callable[[Transaction], None], ...]] = (
-    leftovers.convert_image_architectures,
+    leftovers.migrate_image_architectures,
     leftovers.drop_node_policies,
 )
 
 
-def convert(transaction: Transaction) -> None:
-    """Converts the state if it has the old form. All steps share one transaction, so it is never half converted.
+def migrate_schema(transaction: Transaction) -> None:
+    """Migrates the state's schema if it is the old one. All steps share one transaction, so none applies alone.
 
     Raises:
         StateUnsupported: the state is from before the previous feature release.
@@ -50,19 +50,19 @@ def convert(transaction: Transaction) -> None:
         step(transaction)
 
 
-def read_converted(snapshot: bytes, now_unix_ms: int) -> State:
-    """Returns the state in a backup's snapshot, converted in memory as the leader would convert it.
+def read_migrated(snapshot: bytes, now_unix_ms: int) -> State:
+    """Returns the state in a backup's snapshot, after the leader's schema migration has run on it in memory.
 
     Raises:
         StateUnsupported: the state is too old or too new.
-        StoreError: the snapshot is damaged, or the store would reject the conversion.
+        StoreError: the snapshot is damaged, or the store would reject the schema migration.
     """
     header, items = read_snapshot(io.BytesIO(snapshot), check_schema)
     state = State()
     for item in items:
         state.put(item)
     transaction = Transaction(PendingState(state), now_unix_ms)
-    convert(transaction)
+    migrate_schema(transaction)
     finish_transaction(transaction, reason="upgrade", author="")
     outcome = apply_transaction(state, transaction.changes, header.applied_index, check_schema)
     if isinstance(outcome, TransactionError):

@@ -1,4 +1,4 @@
-"""The state of the previous release is converted in one transaction, and older state is refused without a change."""
+"""The previous release's schema is migrated in one transaction, and older state is refused without a change."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from orch_manager.store.schema import KINDS, copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade import conversion, versions
+from orch_manager.upgrade import schema_migration, versions
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, Config, Service, Task
@@ -58,18 +58,18 @@ def without_stamp(reader: StoreReader) -> dict[tuple[str, str], bytes]:
 def label_services(transaction: Transaction) -> None:
     for service in transaction.all(Service):
         edited = transaction.edit(Service, service.id)
-        edited.spec.annotations.labels["converted"] = "yes"
+        edited.spec.annotations.labels["migrated"] = "yes"
         transaction.update(edited)
 
 
 def count_labels(transaction: Transaction) -> None:
-    count = sum("converted" in service.spec.annotations.labels for service in transaction.all(Service))
+    count = sum("migrated" in service.spec.annotations.labels for service in transaction.all(Service))
     transaction.create(Config(id=f"{count} labels"))
 
 
-def test_an_empty_conversion_changes_no_stored_object(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_empty_schema_migration_changes_no_stored_object(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """That also holds for the next raise of the schema version, whose log still begins with the oldest form."""
-    monkeypatch.setattr(conversion, "STEPS", ())
+    monkeypatch.setattr(schema_migration, "STEPS", ())
     directory = PREVIOUS.unpack("node-1", tmp_path) / "state/manager"
     recorded = {key: each.get("stable_revision", 0) for key, each in PREVIOUS.expected["objects"]["Service"].items()}
     assert any(recorded.values())
@@ -82,18 +82,18 @@ def test_an_empty_conversion_changes_no_stored_object(tmp_path: Path, monkeypatc
             async with running_store(PREVIOUS, directory) as store:
                 assert cluster_of(store).schema_version == version - 1
                 store.snapshot()(snapshot := io.BytesIO())
-                await store.update(conversion.convert, reason="upgrade")
-                for converted in (store, conversion.read_converted(snapshot.getvalue(), 1)):
-                    assert cluster_of(converted).schema_version == version
-                    assert without_stamp(converted) == before
-                    assert all(each.stable_revision == int(recorded[each.id]) for each in converted.all(Service))
+                await store.update(schema_migration.migrate_schema, reason="upgrade")
+                for migrated in (store, schema_migration.read_migrated(snapshot.getvalue(), 1)):
+                    assert cluster_of(migrated).schema_version == version
+                    assert without_stamp(migrated) == before
+                    assert all(each.stable_revision == int(recorded[each.id]) for each in migrated.all(Service))
 
     asyncio.run(scenario())
 
 
 def test_the_real_steps_keep_every_service_and_task() -> None:
-    """A task that the conversion dropped or moved would be restarted. Test each new step on this state, too."""
-    state = conversion.read_converted(backup_of(PREVIOUS).data, PREVIOUS.expected["unix_ms"])
+    """A task that the schema migration dropped or moved would be restarted. Test each new step on this state, too."""
+    state = schema_migration.read_migrated(backup_of(PREVIOUS).data, PREVIOUS.expected["unix_ms"])
     recorded = PREVIOUS.expected["objects"]
     assert {service.id for service in state.all(Service)} == recorded["Service"].keys()
     nodes = {task_id: task.get("node_id", "") for task_id, task in recorded["Task"].items()}
@@ -101,15 +101,15 @@ def test_the_real_steps_keep_every_service_and_task() -> None:
 
 
 def test_the_steps_follow_the_new_version_in_one_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each step sees the earlier ones. A second conversion does nothing."""
-    monkeypatch.setattr(conversion, "STEPS", (label_services, count_labels))
+    """Each step sees the earlier ones. A second schema migration does nothing."""
+    monkeypatch.setattr(schema_migration, "STEPS", (label_services, count_labels))
 
     async def scenario() -> None:
         async with running_store(PREVIOUS, PREVIOUS.unpack("node-1", tmp_path) / "state/manager") as store:
-            conversion.convert(transaction := Transaction(PendingState(store), 1))
+            schema_migration.migrate_schema(transaction := Transaction(PendingState(store), 1))
             assert transaction.changes.changes[0].object.cluster.schema_version == versions.SCHEMA_VERSION
             for _ in range(2):
-                await store.update(conversion.convert, reason="upgrade")
+                await store.update(schema_migration.migrate_schema, reason="upgrade")
             config = store.get(Config, f"{len(store.all(Service))} labels")
             assert config is not None
             assert config.meta.version_index == cluster_of(store).meta.version_index
@@ -117,18 +117,18 @@ def test_the_steps_follow_the_new_version_in_one_transaction(tmp_path: Path, mon
     asyncio.run(scenario())
 
 
-def test_a_backup_is_converted_before_the_restore_edits_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backup_is_migrated_before_the_restore_edits_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def expect_no_edit(transaction: Transaction) -> None:
         assert not cluster_of(transaction).backups_paused_since_unix_ms
 
-    monkeypatch.setattr(conversion, "STEPS", (label_services, count_labels, expect_no_edit))
+    monkeypatch.setattr(schema_migration, "STEPS", (label_services, count_labels, expect_no_edit))
     restored = restore(backup_of(PREVIOUS), PREVIOUS.expected["unix_ms"])
     assert restored.cluster.schema_version == versions.SCHEMA_VERSION
     assert restored.cluster.backups_paused_since_unix_ms
     assert f"{len(PREVIOUS.expected['objects']['Service'])} labels" in {item.id for item in restored.objects}
 
 
-def test_a_conversion_cannot_skip_a_release(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_schema_migration_cannot_skip_a_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "SCHEMA_VERSION", versions.SCHEMA_VERSION + 1)
     with pytest.raises(InvalidArgument, match="one feature release at a time"):
         restore(backup_of(PREVIOUS), 1)
@@ -141,7 +141,7 @@ def test_a_later_schema_is_refused_in_the_log_and_in_a_snapshot(
 
     async def scenario() -> None:
         async with running_store(PREVIOUS, directory) as store:
-            await store.update(conversion.convert, reason="upgrade")
+            await store.update(schema_migration.migrate_schema, reason="upgrade")
             store.snapshot()(snapshot := io.BytesIO())
         monkeypatch.setattr(versions, "SCHEMA_VERSION", versions.SCHEMA_VERSION - 1)
         with pytest.raises(StateUnsupported, match="install that release"):
@@ -153,7 +153,7 @@ def test_a_later_schema_is_refused_in_the_log_and_in_a_snapshot(
     asyncio.run(scenario())
 
 
-def test_the_dry_run_fails_if_the_backup_cannot_be_converted() -> None:
+def test_the_dry_run_fails_if_the_backup_cannot_be_migrated() -> None:
     for release, status in ((PREVIOUS, 0), (TOO_OLD, 1)):
         command = [sys.executable, "-m", "orch_manager.upgrade.dry_run"]
         data = (release.directory / "cluster.backup").read_bytes()
@@ -221,7 +221,7 @@ def test_an_etcd_prefix_of_0_1_0_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_orchd_gives_advice_that_brings_a_cluster_of_0_1_0_here(tmp_path: Path) -> None:
-    """Its state directory is refused even after 0.2.0 has converted it, but the backup that 0.2.0 takes is not."""
+    """Its state directory is refused even after the schema migration to 0.2.0, but a backup by 0.2.0 is not."""
     state = TOO_OLD.unpack("node-1", tmp_path) / "state"
     key_file, socket, backup = tmp_path / "unlock.key", tmp_path / "manager.sock", io.BytesIO()
     identity = IdentityStore(state).load()
@@ -233,7 +233,7 @@ def test_orchd_gives_advice_that_brings_a_cluster_of_0_1_0_here(tmp_path: Path) 
         key_file.write_text(TOO_OLD.expected["unlock_key"])
         process = await asyncio.create_subprocess_exec(*command)
 
-        async def back_up_if_converted() -> bool:
+        async def back_up_if_migrated() -> bool:
             async with orch.connect(f"unix://{socket}") as client:
                 if (await client.cluster.get()).schema_version == 1:
                     return False
@@ -241,7 +241,7 @@ def test_orchd_gives_advice_that_brings_a_cluster_of_0_1_0_here(tmp_path: Path) 
                 return True
 
         try:
-            await until(back_up_if_converted, "the backup")
+            await until(back_up_if_migrated, "the backup")
         finally:
             process.terminate()
             await process.wait()
