@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.parser import Parser, global_parser, parse_global_options
-from orch_cli.suggestions import unknown_command
+from orch_cli.suggestions import reordered, unknown_command
 from orch_proto.version import VERSION
 
 if TYPE_CHECKING:
@@ -79,7 +79,12 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         raise unknown_command(group_name, rest, [*group.listed, *_subgroups(group_name)])
     arguments = rest[1:]
     typed = " ".join(words[: len(words) - len(arguments)])
-    return parse(group_name, name, arguments, options.host, stale=options.stale, typed=typed)
+    try:
+        return parse(group_name, name, arguments, options.host, stale=options.stale, typed=typed)
+    except UsageError as error:
+        if words[0] == "ls":  # as in `orch ls nodes`
+            error.advice = reordered(words) or error.advice
+        raise
 
 
 def _subgroups(parent: str = "") -> dict[str, str]:

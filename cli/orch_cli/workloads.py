@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
 import orch
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import is_job, is_standalone, is_stopped
 from orch_proto.objects_pb2 import Service, Stack
 
 
@@ -33,3 +36,59 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
         advice = f"use {found[0].id} for the stack, or {found[1].id} for the service"
         raise orch.InvalidArgument(f"'{reference}' is ambiguous", "it matches a stack and a service", advice)
     return found[0]
+
+
+@asynccontextmanager
+async def redirecting(cluster: orch.Client, verb: str, reference: str) -> AsyncIterator[None]:
+    """Names the right command if a command for containers or images does not find a stack or service.
+
+    Args:
+        cluster: is asked only after a `NotFound`.
+        verb: ``start``, ``stop``, ``restart``, ``rm``, ``history`` or ``logs``.
+        reference: the name that the user gave.
+    """
+    try:
+        yield
+    except orch.NotFound as error:
+        try:
+            found = await find_workload(cluster, reference)
+        except orch.OrchError:
+            raise error from None
+        if isinstance(found, Stack):
+            kind, command = "stack", _stack_command(verb, name_of(found))
+        else:
+            kind, command = "service", _service_command(verb, found)
+        if not command or name_of(found) != reference:
+            raise
+        raise orch.NotFound(error.what, f"{reference} is a {kind}", f"use `{command}`") from error
+
+
+def _stack_command(verb: str, name: str) -> str:
+    if verb == "restart":
+        return f"orch service restart $(orch stack services -q {name})"
+    if verb == "logs":
+        return f"orch logs --stack {name}"
+    return f"orch stack {verb} {name}"
+
+
+def _history_command(service: Service, stack: str) -> str:
+    if is_job(service):
+        return f"orch job history {name_of(service)}"
+    return f"orch stack history {stack}" if stack else f"orch service ps {name_of(service)}"
+
+
+def _service_command(verb: str, service: Service) -> str:
+    """Returns the command that applies a verb to a service, or "" if the user has typed the right one."""
+    name = name_of(service)
+    stack = service.spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else ""
+    if verb == "logs" or is_standalone(service):
+        return ""
+    if verb in ("restart", "rm"):
+        return f"orch service {verb} {name}"
+    if verb == "history":
+        return _history_command(service, stack)
+    if verb == "start" and is_job(service) and not is_stopped(service):
+        return f"orch job run {name}"
+    if stack and (verb == "stop" or is_stopped(service)):
+        return f"orch stack {verb} {stack} {name.removeprefix(f'{stack}_')}"
+    return f"orch scale {name}={1 if verb == 'start' else 0}"

@@ -32,7 +32,7 @@ def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     """Returns the seconds taken by a deploy and by the following removal."""
     file = playground.file(SLEEPER.format(replicas=replicas, delay="0s"))
     started = time.monotonic()
-    args = [ORCH, "deploy", "--name", "bench", "--progress", "json", file]
+    args = [ORCH, "deploy", "--stack", "bench", "--progress", "json", file]
     environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
     deployed = 0.0
     with subprocess.Popen(

@@ -33,7 +33,7 @@ def work() -> None:
         environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
         for replicas in map(int, sys.stdin):
             file = playground.file(SLEEPER.format(replicas=replicas, delay="0s"))
-            command = [ORCH, "deploy", "--name", "bench", "--progress", "json", file]
+            command = [ORCH, "deploy", "--stack", "bench", "--progress", "json", file]
             started = time.monotonic()
             with subprocess.Popen(
                 command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment

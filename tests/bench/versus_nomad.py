@@ -50,7 +50,9 @@ def orch_tool(playground: Playground) -> Tool:
     def deploy(name: str, replicas: int) -> None:
         settings = {"replicas": replicas, "restart_policy": {"delay": "0s"}, "resources": {"limits": {"memory": "32m"}}}
         service = {"image": "test:1", "command": ["/bin/sh", "-c", SCRIPT], "deploy": settings}
-        playground.orch("deploy", "--detach", "--name", name, playground.file(json.dumps({"services": {"a": service}})))
+        playground.orch(
+            "deploy", "--detach", "--stack", name, playground.file(json.dumps({"services": {"a": service}}))
+        )
 
     return Tool(
         deploy, lambda name: playground.orch("stack", "rm", "--detach", name), lambda: orch_mib(by_part(playground))

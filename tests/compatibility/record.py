@@ -62,7 +62,7 @@ def populate(cluster: Playground, out: Path) -> str:
     run("team", "create", "shop", "--tasks=20", "--domain=shop.localhost", "--allow=bind-ro:/bin/busybox", "--force")
     run("team", "update", "shop", "--ports=8080", "--constraint=node.labels.zone!=private")
     run("backup", "target", "set", str(cluster.folder / "target"))
-    deploy = ("deploy", "--name", "shop", str(shutil.copy(DIRECTORY / "stack.yml", out)))
+    deploy = ("deploy", "--stack", "shop", str(shutil.copy(DIRECTORY / "stack.yml", out)))
     run(*deploy, env={"RELEASE": "1"})
     run("user", "create", "--team", "shop", "-o", str(out / "ci.orch-context"), "ci")
     run("notify", "create", "http://127.0.0.1:9/hook")
@@ -111,7 +111,7 @@ def add_removed_stack(cluster: Playground) -> None:
         "volumes": ["/bin/busybox:/busybox:ro", "data:/data"],
     }
     stack = {"services": {"app": service}, "volumes": {"data": {"x-orch": {"backup": "@yearly"}}}}
-    cluster.orch("deploy", "--grant", "--name", "gone", cluster.file(json.dumps(stack)))
+    cluster.orch("deploy", "--grant", "--stack", "gone", cluster.file(json.dumps(stack)))
     cluster.orch("backup", "run", "gone_data", limit_s=_LIMIT_S)
     cluster.orch("stack", "rm", "--volumes", "--yes", "gone")
 
@@ -119,7 +119,7 @@ def add_removed_stack(cluster: Playground) -> None:
 def add_office(cluster: Playground, out: Path) -> None:
     """Leaves access rules, counted requests, a standby, a diverged copy, a stopped service and a canary that waits."""
     run = partial(cluster.orch, limit_s=_LIMIT_S)
-    deploy = ("deploy", "--grant", "--name", "office", str(shutil.copy(DIRECTORY / "office.yml", out)))
+    deploy = ("deploy", "--grant", "--stack", "office", str(shutil.copy(DIRECTORY / "office.yml", out)))
     run(*deploy, env={"RELEASE": "1"})
     assert wiki_status(cluster, VARIABLES["STAFF"]) == "200"
     run("exec", "office_ledger", "/busybox", "sh", "-c", "echo first entry >/data/entries")

@@ -32,8 +32,6 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--stack",
-        "--name",
-        dest="stack",
         default="",
         metavar="NAME",
         help="the stack's name; default: `name:` in the file, else shop for shop.yml, or the directory for stack.yml",

@@ -212,7 +212,7 @@ class Containers:
             raise NotFound(
                 f"cannot find container '{container}'",
                 "no container from orch run has this name or ID",
-                "list them with orch ps -a; for a service, use orch service scale, restart or rm",
+                "list them with orch ps -a",
             )
         async with watch_container(self._connection, container_id) as found:
             yield found

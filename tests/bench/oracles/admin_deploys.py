@@ -81,7 +81,7 @@ def deploy(folder: Path) -> tuple[str, bool, str]:
     file, name = folder / "compose.yml", re.sub(r"[^a-z0-9]", "", folder.name.lower())
     for network in with_stand_ins(file):
         orch("network", "create", network, check=False)
-    command = ("deploy", "--name", name, "--monitor", "200ms", "--timeout", "30s", str(file))
+    command = ("deploy", "--stack", name, "--monitor", "200ms", "--timeout", "30s", str(file))
     result = orch(*command, check=False)
     if needs_grant := "add --grant" in result.stderr:
         result = orch(*command, "--grant", check=False)

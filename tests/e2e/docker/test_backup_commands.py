@@ -47,7 +47,7 @@ def test_from_the_label_to_the_files(clean: Playground, docker: DockerCli, tmp_p
         docker("stack", "deploy", "-c", clean.file(STACK), "shop")
         (task,) = clean.wait_running("shop_db", 1)
         docker("stack", "deploy", "-c", clean.file(STACK.replace("daily", "weekly")), "shop")
-        orch("deploy", "--name", "shop", clean.file(STACK))
+        orch("deploy", "--stack", "shop", clean.file(STACK))
         assert "Saved shop_logs-1" in orch("backup", "run", "shop_data").stdout
         assert [each.id for each in clean.tasks("shop_db")] == [task.id]
         assert orch("volume", "ls", "--format", "{{.Backup}}").stdout.count("ago") == 2

@@ -40,8 +40,8 @@ def test_a_task_waits_for_a_node_of_its_platform(playground: Playground, docker:
     """The plan, `orch ps` and the status name it. A digest from Docker's client is looked up too."""
     file = playground.file(f"services: {{web: {{image: '{repository}:foreign'}}}}")
     try:
-        assert REASON in playground.orch("plan", "--name", "foreign", file, ok=False).stdout
-        playground.orch("deploy", "--detach", "--name", "foreign", file)
+        assert REASON in playground.orch("plan", "--stack", "foreign", file, ok=False).stdout
+        playground.orch("deploy", "--detach", "--stack", "foreign", file)
         docker("service", "create", "--detach", "--name", "foreign-docker", f"{repository}:foreign")
         for name in ("foreign_web", "foreign-docker"):
             wait_for(lambda name=name: REASON in playground.orch("ps", "--no-trunc", name).stdout, "the reason")  # type: ignore[misc]

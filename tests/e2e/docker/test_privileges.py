@@ -33,7 +33,7 @@ def answering(playground: Playground, answer: str, *arguments: str) -> int:
 def test_root_is_confirmed_once(clean: Playground) -> None:
     """The plan and the audit log name the privilege, and missing sources are created."""
     file = clean.file(STACK % "pid: host, volumes: ['./data:/data', './conf:/conf:ro']")
-    deploy = ("deploy", "--name", "mon", file)
+    deploy = ("deploy", "--stack", "mon", file)
     assert "host-pid (root on the node)" in clean.orch("plan", *deploy[1:], ok=False).stdout
     assert "add --grant" in clean.orch(*deploy, ok=False).stderr
     assert answering(clean, "n", *deploy, "--detach") != 0
@@ -75,5 +75,5 @@ def test_dockers_client_needs_no_confirmation(clean: Playground, tmp_path: Path)
     file = clean.file(f"version: '3.8'\nservices: {{a: {service}}}\n")
     docker("stack", "deploy", "-c", file, "viadocker")
     clean.wait_running("viadocker_a", 1)
-    assert "replacing" not in clean.orch("deploy", "--name", "viadocker", file).stdout
+    assert "replacing" not in clean.orch("deploy", "--stack", "viadocker", file).stdout
     clean.orch("stack", "rm", "viadocker")

@@ -43,7 +43,7 @@ SHOW = (
 def _deploy(playground: Playground, folder: Path, text: str, *options: str) -> str:
     (folder / "password").write_text("hidden\n")
     (folder / "stack.yml").write_text(text)
-    result = playground.orch("deploy", "--name=mart", *options, str(folder / "stack.yml"))
+    result = playground.orch("deploy", "--stack=mart", *options, str(folder / "stack.yml"))
     return result.stdout + result.stderr
 
 

@@ -128,7 +128,7 @@ def test_each_command_needs_one_login(server: Server, tmp_path: Path) -> None:
     (tmp_path / "Dockerfile").write_text("FROM test:1\nCOPY large /\n")
     (tmp_path / "large").write_bytes(content := os.urandom(5_000_000))
     server.orch("build", "-t", "far:1", str(tmp_path))
-    server.orch("deploy", "--name=far", server.playground.file(STACK.replace("test:1", "far:1")))
+    server.orch("deploy", "--stack=far", server.playground.file(STACK.replace("test:1", "far:1")))
     assert "local:ann" in server.orch("stack", "history", "far").stdout
     assert "started" in server.orch("logs", "far_web", host="ssh://jumping").stdout
     assert server.orch("exec", "-i", "far_web", "cat", stdin="in", host=f"ssh://ann@127.0.0.1:{PORT}").stdout == "in"

@@ -37,7 +37,7 @@ def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, 
     before = playground.services()["both_web"].spec
     docker(*deploy)
     assert releases(playground) == ["1"]
-    output = playground.orch("deploy", "--name", "both", str(file)).stdout
+    output = playground.orch("deploy", "--stack", "both", str(file)).stdout
     assert str(playground.services()["both_web"].spec) == str(before)
     assert "Updating" not in output
     assert [each.id for each in playground.tasks("both_web")] == [task.id]
@@ -57,10 +57,10 @@ def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, 
 def test_docker_takes_over_from_orch(playground: Playground, each_docker: DockerCli, file: Path) -> None:
     """Docker's client redeploys, prunes and removes a stack whose secrets orch has rotated."""
     docker, deploy = each_docker, ("stack", "deploy", "--prune", "-c", str(file), "both")
-    playground.orch("deploy", "--name", "both", str(file))
+    playground.orch("deploy", "--stack", "both", str(file))
     file.with_name("content").write_text("two")
     assert "cannot change" in docker(*deploy, ok=False).stderr
-    playground.orch("deploy", "--name", "both", str(file))
+    playground.orch("deploy", "--stack", "both", str(file))
     before = playground.services()["both_web"].spec
     docker(*deploy)
     assert str(playground.services()["both_web"].spec) == str(before)
@@ -71,7 +71,7 @@ def test_docker_takes_over_from_orch(playground: Playground, each_docker: Docker
     wait_for(lambda: "both_idle" not in playground.services(), "the pruned service to go")
 
     docker("stack", "rm", "both")
-    playground.orch("deploy", "--name", "both", str(file))
+    playground.orch("deploy", "--stack", "both", str(file))
     docker("stack", "rm", "--detach=false", "both")
     kinds = ("stack", "network", "secret", "config")
     wait_for(lambda: all("both" not in playground.orch(kind, "ls").stdout for kind in kinds), "the stack to go")
@@ -88,7 +88,7 @@ def test_both_tools_pin_a_registry_image_alike(
         file.write_text(STACK.replace("test:1", f"{registry.host}/both"))
         tools = (
             partial(docker, "stack", "deploy", "-c", str(file), "both"),
-            partial(playground.orch, "deploy", "--detach", "--name", "both", str(file)),
+            partial(playground.orch, "deploy", "--detach", "--stack", "both", str(file)),
         )
         for first, second in (tools, tools[::-1]):
             first()

@@ -19,7 +19,7 @@ services:
 
 def test_changes_return_and_logs_stay(clean: Playground, docker: DockerCli) -> None:
     """No command waits for the start."""
-    clean.orch("deploy", "--name", "shop", clean.file(STACK))
+    clean.orch("deploy", "--stack", "shop", clean.file(STACK))
     clean.orch("stack", "stop", "shop")
     docker("stack", "deploy", "--detach=false", "-c", clean.file(STACK.replace("first", "second")), "shop")
     assert "orch stack start" in docker("service", "scale", "shop_db=2").stderr

@@ -37,7 +37,7 @@ class Crew:
         return self.cluster.orch(*words, ok=ok, env=self.env)
 
     def deploy(self, name: str, text: str, *options: str, ok: bool = True) -> Result:
-        return self.orch("deploy", "--name", name, *options, self.cluster.file(text), ok=ok)
+        return self.orch("deploy", "--stack", name, *options, self.cluster.file(text), ok=ok)
 
     def wait_for_error(self, service: str, text: str) -> None:
         wait_for(lambda: any(text in task.status.error for task in self.cluster.tasks(service)), repr(text), 40)
@@ -99,7 +99,7 @@ def test_a_link_swapped_in_after_the_check_is_not_mounted(crew: Crew, tmp_path: 
 def test_the_permissions_bind_administrators_too(crew: Crew) -> None:
     """Nobody adds a privilege or another owner's volume to the team's services, or takes away what they use."""
     admin, docker = crew.cluster.orch, DockerCli(crew.cluster)
-    deploy = ("deploy", "--grant", "--name=crew", crew.cluster.file(stack(pid="host")))
+    deploy = ("deploy", "--grant", "--stack=crew", crew.cluster.file(stack(pid="host")))
     for run in (crew.orch, admin):
         assert "orch team update crew --allow host-pid" in run(*deploy, ok=False).stderr
     for words in (

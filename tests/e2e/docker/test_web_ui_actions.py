@@ -159,7 +159,7 @@ def test_the_editor_round_trips(cluster: Playground) -> None:
     for name, text in (("env", "A=b"), ("key", "hunter2"), ("Dockerfile", "FROM test:1")):
         path.with_name(name).write_text(text)
     override = cluster.file("services: {web: {user: '5'}}")
-    cluster.orch("deploy", "--grant", "--name", "kiosk", str(path), override)
+    cluster.orch("deploy", "--grant", "--stack", "kiosk", str(path), override)
     text = assert_round_trip(cluster)
     seen = ask(cluster, "stack-file", READER, name="kiosk")
     assert "hunter2" not in str(seen)

@@ -94,7 +94,7 @@ def check_sandbox(manager: Host, worker: Host) -> None:
     assert set(worker.run("ps -C haproxy -o user:20=").split()) == {"orch-proxy"}
     assert worker.run("systemctl is-enabled haproxy", check=False).strip() == "disabled"
     manager.write("admin.yml", PRIVILEGED)
-    manager.run("orch deploy --grant --name admin admin.yml")
+    manager.run("orch deploy --grant --stack admin admin.yml")
     status = 'grep -E "^(CapBnd|NoNewPrivs|Seccomp):" /proc/self/status'
     actions = "mount -t tmpfs none /data && unshare -U true && head -c1 /dev/ubda >/data/x && chmod u+s /data/x"
     assert manager.run(f"orch exec admin_tool sh -c '{actions} && {status}'") == worker.run(status)

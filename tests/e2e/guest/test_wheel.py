@@ -44,7 +44,7 @@ def test_a_reinstallation_finds_the_data(tmp_path: Path, busybox: str) -> None:
         host.run("mkdir box && cat >box/busybox && chmod 755 box/busybox", stdin=Path(busybox).read_bytes())
         host.write("box/Dockerfile", DOCKERFILE)
         host.write("stack.yml", STACK)
-        host.run("orch build -t box:1 box && orch deploy --name site stack.yml")
+        host.run("orch build -t box:1 box && orch deploy --stack site stack.yml")
 
         assert "rm -rf --one-file-system /var/lib/orch" in host.run("/opt/orch/uninstall.sh")
         assert_only_data_is_left(host)

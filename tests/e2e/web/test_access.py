@@ -66,7 +66,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[P
             playground.orch("team", "create", stack)
             for version in "12":
                 file = playground.file(STACK.replace("WORD", word).replace("VERSION", version))
-                playground.orch("deploy", "--name", stack, "--detach", file, env={"SECRET": SECRET})
+                playground.orch("deploy", "--stack", stack, "--detach", file, env={"SECRET": SECRET})
             playground.wait_running(f"{stack}_web", 1)
         add_user(playground, "rita", "--role=read")
         add_user(playground, "sam", "--team=shop")

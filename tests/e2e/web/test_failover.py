@@ -32,7 +32,7 @@ def test_the_web_ui_shows_the_warnings_of_a_failover(tmp_path: Path, busybox: st
         cluster.orch("cluster", "update", "--dispatcher-heartbeat", "2s")
         cluster.orch("backup", "target", "set", str(tmp_path / "target"))
         cluster.orch("node", "update", "--label-add", "data=yes", "node-2")
-        cluster.orch("deploy", "--grant", "--name", "shop", cluster.file(SHOP % settings))
+        cluster.orch("deploy", "--grant", "--stack", "shop", cluster.file(SHOP % settings))
         cluster.orch("node", "update", "--label-add", "data=yes", "node-1")
         wait_for(lambda: standby_of(cluster, "shop_data")[0], "a standby", 60)
         cluster.orch("backup", "run", "shop_data", limit_s=120)

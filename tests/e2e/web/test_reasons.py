@@ -101,7 +101,7 @@ def test_a_deploy_with_docker_loses_nothing(shop: Playground) -> None:
     before = {task.id for task in shop.running()}
     result = DockerCli(shop)("stack", "deploy", "--detach", "--resolve-image=never", "-c", shop.file(STACK), "shop")
     assert "shop_stats stays in the pod of shop_web" in result.stdout + result.stderr
-    assert "Nothing would change" in shop.orch("plan", "--name", "shop", shop.file(STACK)).stdout
+    assert "Nothing would change" in shop.orch("plan", "--stack", "shop", shop.file(STACK)).stdout
     assert {task.id for task in shop.running()} == before
     assert not shop.tasks("shop_backup")
     refused = DockerCli(shop)("service", "update", "--detach", "--network-add=shop_default", "shop_stats", ok=False)

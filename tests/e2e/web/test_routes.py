@@ -57,7 +57,7 @@ def test_routes_answer_on_this_machine_and_show_their_requests(
         env = environment(clean, f"routes-{user}")
         assert clean.orch("route", "ls", "-q", env=env).stdout.split() == listed
         assert clean.orch("route", "ca", env=env).stdout == root.read_text()
-    again = clean.orch("deploy", "--name", "deli", clean.file(STACK % 1), env=environment(clean, "routes-deli"))
+    again = clean.orch("deploy", "--stack", "deli", clean.file(STACK % 1), env=environment(clean, "routes-deli"))
     assert "web: https://deli.localhost\n" in again.stdout
 
     tab = sign_in(clean, "routes-deli")

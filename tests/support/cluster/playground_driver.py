@@ -187,7 +187,7 @@ class Playground:
     def deploy(
         self, stack: str, text: str, *options: str, ok: bool = True, limit_s: float = COMMAND_TIMEOUT_S
     ) -> Result:
-        return self.orch("deploy", "--name", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
+        return self.orch("deploy", "--stack", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
 
     def remove_stacks(self) -> None:
         """Removes all stacks, and waits until their tasks are gone."""

@@ -35,7 +35,7 @@ def start_site(host: Host, busybox: Path) -> None:
     _wait_for_nodes(host, "Ready")
     build_box(host, busybox)
     host.write("web.yml", WEB)
-    host.run("orch deploy --name site web.yml")
+    host.run("orch deploy --stack site web.yml")
     _wait_for_site(host)
 
 

@@ -99,4 +99,4 @@ def _deploy(
     text = (DEMO / f"{stack}.yml").read_text().replace(*edit).replace("${MOST_OF_A_NODE}", f"{most_gib}G")
     env = environment(playground, user) | {"PAYMENT_KEY": "not a real key"}
     options = ["--detach"] if detach else []
-    playground.orch("deploy", "--name", stack, *options, playground.file(text), env=env, limit_s=300)
+    playground.orch("deploy", "--stack", stack, *options, playground.file(text), env=env, limit_s=300)

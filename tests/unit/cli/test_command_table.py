@@ -12,7 +12,15 @@ from orch_proto.version import VERSION
     ("words", "expected"),
     [
         ("up", "stack deploy"),
-        ("stack down", "stack rm"),
+        ("stack remove", "stack rm"),
+        ("down", "stack down"),
+        ("ls", "stack ls"),
+        ("scale", "service scale"),
+        ("rollback", "rollout undo"),
+        ("user add", "user create"),
+        ("notify add", "notify create"),
+        ("dns-zone add", "dns-zone create"),
+        ("pause", "task pause"),
         ("container list", "task ls"),
         ("swarm init", "cluster init"),
         ("doctor --format json", "doctor all"),
@@ -41,6 +49,7 @@ def test_top_level_names_are_unique() -> None:
     names = list(GROUPS)
     for group in GROUPS.values():
         names += [*group.aliases, *(name for command in group.commands.values() for name in command.shortcuts)]
+        names += [name for command in group.commands.values() for name in command.hidden_shortcuts]
     assert len(names) == len(set(names))
 
 

@@ -16,6 +16,7 @@ from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.terminal import forwarding_signals, terminal_size
+from orch_cli.workloads import redirecting
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.standalone import read_standalone_spec
 from orch_support.detach_keys import DetachKeys
@@ -115,10 +116,10 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _for_each_container(
-    operation: Callable[[orch.Container, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace
+    verb: str, operation: Callable[[orch.Container, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace
 ) -> int:
     async def apply(cluster: orch.Client, reference: str) -> None:
-        async with cluster.containers.open(reference) as container:
+        async with redirecting(cluster, verb, reference), cluster.containers.open(reference) as container:
             await operation(container, arguments)
             warn(*container.warnings)
 
@@ -138,14 +139,17 @@ async def _rename(arguments: argparse.Namespace) -> int:
 
 RUN: Final = CommandHandler(_configure_run, _run, options_first=True)
 RENAME: Final = CommandHandler(_configure_rename, _rename)
-START: Final = CommandHandler(_configure_containers, partial(_for_each_container, lambda item, _: item.start()))
+START: Final = CommandHandler(
+    _configure_containers, partial(_for_each_container, "start", lambda item, _: item.start())
+)
 STOP: Final = CommandHandler(
-    _configure_stop, partial(_for_each_container, lambda item, given: item.stop(grace_ms=_grace_ms(given)))
+    _configure_stop, partial(_for_each_container, "stop", lambda item, given: item.stop(grace_ms=_grace_ms(given)))
 )
 RESTART: Final = CommandHandler(
-    _configure_stop, partial(_for_each_container, lambda item, given: item.restart(grace_ms=_grace_ms(given)))
+    _configure_stop,
+    partial(_for_each_container, "restart", lambda item, given: item.restart(grace_ms=_grace_ms(given))),
 )
 RM: Final = CommandHandler(
     _configure_rm,
-    partial(_for_each_container, lambda item, given: item.remove(force=given.force, volumes=given.volumes)),
+    partial(_for_each_container, "rm", lambda item, given: item.remove(force=given.force, volumes=given.volumes)),
 )

@@ -69,9 +69,9 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
     assert "admin role" in refusal("events", "--audit")
     assert "admin role" in refusal("team", "rm", "shop")
     assert "quota of team shop" in refusal(
-        "deploy", "--name", "shop", healthy_cluster.file(web("deploy: {replicas: 2}"))
+        "deploy", "--stack", "shop", healthy_cluster.file(web("deploy: {replicas: 2}"))
     )
-    assert "privileged" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("privileged: true")))
+    assert "privileged" in refusal("deploy", "--stack", "shop", healthy_cluster.file(web("privileged: true")))
     read, _, quota, permissions = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""

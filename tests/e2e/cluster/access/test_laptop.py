@@ -63,7 +63,7 @@ def test_remote_commands_work(playground: Playground, tmp_path: Path, platform: 
     (tmp_path / "Dockerfile").write_text("FROM test:1\nCOPY index.html /www/\n")
     (tmp_path / "stack.yml").write_text(STACK)
     try:
-        orch("deploy", "--build", "--name", "laptop", "stack.yml")
+        orch("deploy", "--build", "--stack", "laptop", "stack.yml")
         assert (
             orch("exec", "-i", "laptop_web", "cat", "-", "/www/index.html", stdin=b"on ") == f"on {platform}".encode()
         )

@@ -74,7 +74,7 @@ def test_limited_user_deploys_a_build(limited: Orch, tmp_path: Path) -> None:
     """The default image name of a stack file is within the scope, on every node."""
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN rm /bin/vi\nUSER 1000\n")
     (tmp_path / "stack.yml").write_text("services: {web: {build: ., stop_signal: KILL, deploy: {mode: global}}}")
-    limited("deploy", "--name", "forge-built", str(tmp_path / "stack.yml"))
+    limited("deploy", "--stack", "forge-built", str(tmp_path / "stack.yml"))
     limited("stack", "rm", "forge-built")
 
 
@@ -134,7 +134,7 @@ def test_a_deploy_asks_before_a_privileged_build(clean: Playground) -> None:
     """A stack file gets no root on the node through its build without a confirmation."""
     file = Path(clean.file("services: {web: {build: {context: ., privileged: true}, scale: 0}}"))
     file.with_name("Dockerfile").write_text("FROM test:1\nRUN --security=insecure true\n")
-    deploy = ("deploy", "--name=insecure", str(file))
+    deploy = ("deploy", "--stack=insecure", str(file))
     assert "add --grant" in clean.orch(*deploy, ok=False).stderr
     assert "insecure_web" not in clean.orch("image", "ls").stdout
     clean.orch(*deploy, "--grant")

@@ -48,7 +48,7 @@ def test_the_cache_of_a_stack_file_travels(playground: Playground, host: str, tm
     )
     made = set()
     for _ in range(2):
-        playground.orch("deploy", "--build", "--name", "travel", str(tmp_path / "stack.yml"))
+        playground.orch("deploy", "--build", "--stack", "travel", str(tmp_path / "stack.yml"))
         made.add(playground.orch("run", "--rm", "--network", "none", "travel:1", "cat", "/made").stdout)
         playground.orch("stack", "rm", "travel")
         playground.orch("image", "rm", "-f", "travel:1")

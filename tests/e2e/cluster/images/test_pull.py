@@ -94,7 +94,7 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
         pair = base64.b64encode(":".join(USER).encode()).decode()
         (docker / "config.json").write_text(json.dumps({"auths": {registry.host: {"auth": pair}}}))
         supplied = clean.orch(
-            "deploy", "--with-registry-auth", "--name", "brings", clean.file(text), env={"DOCKER_CONFIG": str(docker)}
+            "deploy", "--with-registry-auth", "--stack", "brings", clean.file(text), env={"DOCKER_CONFIG": str(docker)}
         )
         assert "converged" in supplied.stdout
         clean.orch("logout", "--stack", "brings", registry.host)

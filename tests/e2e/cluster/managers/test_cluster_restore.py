@@ -91,7 +91,7 @@ def test_a_restored_cluster_can_build_again(tmp_path: Path, busybox: str) -> Non
     context.mkdir()
     (context / "Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /\n")
     (context / "stack.yml").write_text("services: {web: {build: ., init: true}}")
-    deploy = ("deploy", "--build", "--name", "shop", str(context / "stack.yml"))
+    deploy = ("deploy", "--build", "--stack", "shop", str(context / "stack.yml"))
     with running_playground(playground, "--own-images"):
         playground.orch("cluster", "leave", "--force", node=2)
         playground.orch("node", "rm", "--force", "node-2")

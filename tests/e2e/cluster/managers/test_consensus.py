@@ -148,7 +148,7 @@ def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
         leader = trio.leader()
         follower = next(node for node in (1, 2, 3) if node != leader)
         deploy = subprocess.Popen(
-            [ORCH, "deploy", "--name", "shop", "--timeout", "60s", trio.file(DEPLOYED.format(generation=generation))],
+            [ORCH, "deploy", "--stack", "shop", "--timeout", "60s", trio.file(DEPLOYED.format(generation=generation))],
             env={**os.environ, "ORCH_HOST": f"unix://{trio.node_layout(follower).manager_socket}"},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -53,7 +53,7 @@ def test_stacks_come_and_go_at_once(trio: Playground) -> None:
     def cycle(number: int, file: str) -> None:
         for _ in range(10):
             try:
-                trio.orch("deploy", "--name", f"brief{number}", file)
+                trio.orch("deploy", "--stack", f"brief{number}", file)
             finally:
                 trio.orch("stack", "rm", "--detach", f"brief{number}")
 

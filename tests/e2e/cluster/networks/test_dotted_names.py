@@ -77,7 +77,7 @@ def test_a_team_captures_no_domain_on_a_shared_network(trio: Playground) -> None
         with trio.team("dotted", networks=["dots-shared"]), trio.team("plain", networks=["dots-shared"]):
             member = trio.user("dotter", "--team", "dotted")
             file = trio.file(ON_SHARED_NETWORK.replace("NAME", "example.test"))
-            trio.orch("deploy", "--name", "dotted", file, env=member)
+            trio.orch("deploy", "--stack", "dotted", file, env=member)
             trio.deploy("plain", ON_SHARED_NETWORK.replace("NAME", "client"))
             assert trio.orch("exec", "example.test.1", "echo", "mine", env=member).stdout == "mine\n"
             wait_for(lambda: resolves("dotted_example.test", "example.test"), "its own name")

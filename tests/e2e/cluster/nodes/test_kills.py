@@ -82,7 +82,7 @@ def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: 
     rng = random.Random(part)
     for generation in range(1, rounds + 1):
         deploy = subprocess.Popen(
-            [ORCH, "deploy", "--name", "kills", "--timeout", "45s", stack_file(clean, generation)],
+            [ORCH, "deploy", "--stack", "kills", "--timeout", "45s", stack_file(clean, generation)],
             env={**os.environ, "ORCH_HOST": f"unix://{clean.node.manager_socket}"},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -98,7 +98,7 @@ def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: 
         if deploy.returncode != 0 and part in {"orchd", "manager"}:
             # The client reported that it lost the manager, so retry as a user would.
             clean.services()
-            clean.orch("deploy", "--name", "kills", stack_file(clean, generation))
+            clean.orch("deploy", "--stack", "kills", stack_file(clean, generation))
         else:
             assert deploy.returncode == 0, (generation, stdout, stderr, clean.log_tail())
         assert_each_slot_runs_once(clean, generation)
@@ -149,7 +149,7 @@ def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
 @pytest.mark.timeout(120)
 def test_containers_outlive_the_keeper(clean: Playground) -> None:
     """Containers keep running when the keeper is killed. Only their exit codes become unknown."""
-    clean.orch("deploy", "--name", "kills", stack_file(clean, 1))
+    clean.orch("deploy", "--stack", "kills", stack_file(clean, 1))
     before = task_processes(clean.wait_running("kills_a", REPLICAS))
     clean.kill("keeper")
     time.sleep(1)

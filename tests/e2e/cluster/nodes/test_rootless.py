@@ -163,7 +163,7 @@ def page() -> str:
 @pytest.mark.long
 def test_an_ordinary_user_runs_a_stack(user: User) -> None:
     """A user can build an image and deploy, reach, inspect, restart and remove a stack without root."""
-    user.orch("deploy", "--name", "web", str(user.directory / "context" / "stack.yml"))
+    user.orch("deploy", "--stack", "web", str(user.directory / "context" / "stack.yml"))
     assert wait_for(page, "the published port to answer") == "hello\n"
     assert "7 8" in user.orch("exec", "web_web.1", "stat", "-c", "%u %g", "/www/below")
     assert user.orch("exec", "web_web.1", "ls", "/www/below") == ""
@@ -181,7 +181,7 @@ def test_an_ordinary_user_runs_a_stack(user: User) -> None:
 @pytest.mark.long
 def test_killing_orchd_stops_all_tasks_until_it_restarts(user: User) -> None:
     """Killing orchd's outer process leaves no process behind. A restart restores the stacks and their data."""
-    user.orch("deploy", "--name", "web", str(user.directory / "context" / "stack.yml"))
+    user.orch("deploy", "--stack", "web", str(user.directory / "context" / "stack.yml"))
     user.orch("exec", "web_web.1", "sh", "-c", "echo there > /kept/file")
     user.stop(signal.SIGKILL)
     assert page() == ""

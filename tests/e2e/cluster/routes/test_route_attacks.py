@@ -42,7 +42,7 @@ class Attacker:
 
     def deploy(self, web: object, **sections: object) -> Result:
         file = self.lab.playground.file(json.dumps({"services": {"web": web}, **sections}))
-        return self.orch("deploy", "--name", "evil-two", file)
+        return self.orch("deploy", "--stack", "evil-two", file)
 
     @property
     def context(self) -> orch.Context:
@@ -77,7 +77,7 @@ def attacker(module_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Itera
         context = playground.orch("user", "create", "eve", "--team=evil", "--output=-")
         playground.orch("context", "import", "eve", "-", stdin=context.stdout, env={"XDG_CONFIG_HOME": str(folder)})
         attacker = Attacker(lab, folder)
-        deploy = ("deploy", "--name", "evil", playground.file(json.dumps({"services": {"web": service(ATTACKER)}})))
+        deploy = ("deploy", "--stack", "evil", playground.file(json.dumps({"services": {"web": service(ATTACKER)}})))
         assert "orch team update evil --domain" in attacker.orch(*deploy).stderr
         # The administrator is too generous: the domain covers the victim's hosts.
         playground.orch("team", "update", "evil", "--domain", "*.example.com")

@@ -51,7 +51,7 @@ def test_cpu_usage_makes_a_service_grow_and_shrink(lab: Lab) -> None:
 
     playground.deploy("busy", BUSY)
     tasks = playground.wait_running("busy_worker", 4, limit_s=240)
-    assert "Nothing would change" in playground.orch("plan", "--name", "busy", playground.file(BUSY)).stdout
+    assert "Nothing would change" in playground.orch("plan", "--stack", "busy", playground.file(BUSY)).stdout
     playground.deploy("busy", BUSY)
     index = playground.info().raft_index
     wait_for(

@@ -204,7 +204,7 @@ def test_a_rollback_after_a_migration(shop: Playground) -> None:
 
 def test_a_release_that_answers_500(shop: Playground) -> None:
     """The leader rolls it back, although its client was killed. No request fails more than 30 s after the deploy."""
-    command = [str(ORCH), "--host", f"unix://{shop.node.manager_socket}", "deploy", "--name=shop"]
+    command = [str(ORCH), "--host", f"unix://{shop.node.manager_socket}", "deploy", "--stack=shop"]
     with steady_requests(shop) as tallies:
         with subprocess.Popen([*command, shop.file(release(tag="2", fault="errors"))]) as client:
             try:

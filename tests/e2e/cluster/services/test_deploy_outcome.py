@@ -46,7 +46,7 @@ def test_pruned_objects_are_gone_when_the_deploy_returns(clean: Playground) -> N
 def test_a_plan_accepts_an_image_that_the_deploy_would_build(clean: Playground) -> None:
     """The image is not looked up, since it does not exist yet."""
     text = "services:\n  web: {image: 127.0.0.1:1/unbuilt:1, build: {dockerfile_inline: FROM test:1}}\n"
-    result = clean.orch("plan", "--name", "unbuilt", clean.file(text), ok=False)
+    result = clean.orch("plan", "--stack", "unbuilt", clean.file(text), ok=False)
     assert (result.status, "unbuilt_web: 1 placed" in result.stdout) == (1, True), result
 
 
@@ -54,7 +54,7 @@ def test_ctrl_c_stops_waiting_but_not_the_deploy(clean: Playground) -> None:
     """The command exits with status 0 and says how to follow the deploy."""
     file = clean.file("services: {web: {image: 'test:1', stop_signal: KILL}}")
     host = f"unix://{clean.node.manager_socket}"
-    command = [ORCH, "--host", host, "deploy", "--name=left", "--monitor=1m", "--progress=json", file]
+    command = [ORCH, "--host", host, "deploy", "--stack=left", "--monitor=1m", "--progress=json", file]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         assert "running" in process.stderr.readline()

@@ -27,7 +27,7 @@ def test_a_global_service_runs_on_every_eligible_node(trio: Playground) -> None:
     """Draining or relabelling a node stops only its task, undoing that restores it, and updates reach every node."""
     first, second, third = (trio.node_layout(number).hostname for number in (1, 2, 3))
     try:
-        plan = trio.orch("plan", "--name", "all", trio.file(stack()), ok=False).stdout
+        plan = trio.orch("plan", "--stack", "all", trio.file(stack()), ok=False).stdout
         assert all(name in plan for name in (first, second, third))
         trio.deploy("all", stack())
         tasks = trio.wait_running("all_watcher", 3)

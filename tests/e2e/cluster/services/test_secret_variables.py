@@ -43,7 +43,7 @@ def test_only_the_task_sees_the_value(playground: Playground, tmp_path: Path) ->
     assert seen() == "first\n"
     playground.power_off(1)
     playground.recover()
-    playground.orch("deploy", "--name", "vars", playground.file(stack))
+    playground.orch("deploy", "--stack", "vars", playground.file(stack))
     assert seen() == "first\n"
 
     assert "used by service vars_web" in playground.orch("secret", "rm", "vars_key", ok=False).stderr

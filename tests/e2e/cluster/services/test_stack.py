@@ -61,10 +61,10 @@ def test_a_deployed_stack_answers_on_its_published_port(clean: Playground) -> No
 def test_deploy_is_idempotent(clean: Playground) -> None:
     """A second deploy of the same file replaces no task, and `orch plan` says beforehand that nothing changes."""
     file = clean.file(sleeper(replicas=2))
-    clean.orch("deploy", "--name", "same", file)
+    clean.orch("deploy", "--stack", "same", file)
     first = task_processes(clean.wait_running("same_sleeper", 2))
-    assert clean.orch("plan", "--name", "same", file, ok=False).status == 0
-    clean.orch("deploy", "--name", "same", file)
+    assert clean.orch("plan", "--stack", "same", file, ok=False).status == 0
+    clean.orch("deploy", "--stack", "same", file)
     assert task_processes(clean.wait_running("same_sleeper", 2)) == first
 
 
@@ -307,7 +307,7 @@ configs:
   motto: {content: "staple"}
 """
     )
-    clean.orch("deploy", "--name", "secret", str(directory / "stack.yml"))
+    clean.orch("deploy", "--stack", "secret", str(directory / "stack.yml"))
     wait_for(lambda: "staple" in clean.orch("service", "logs", "--raw", "secret_reader").stdout, "the config")
     assert "13" in clean.orch("service", "logs", "--raw", "secret_reader").stdout
     inspected = clean.orch("secret", "inspect", "secret_password").stdout
@@ -346,7 +346,7 @@ services:
 """
     clean.deploy("lim", text % "64m")
     (task,) = clean.wait_running("lim_eater", 1)
-    plan = clean.orch("plan", "--name", "lim", clean.file(text % "48m"), ok=False).stdout
+    plan = clean.orch("plan", "--stack", "lim", clean.file(text % "48m"), ok=False).stdout
     assert "change in place" in plan
     assert "restarts tasks" not in plan
     clean.deploy("lim", text % "48m")
@@ -423,7 +423,7 @@ def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path)
     host, output = f"unix://{clean.node.manager_socket}", tmp_path / "output"
     for version in ("one", "two"):
         file = clean.file(DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
-        with background(output, "--host", host, "deploy", "--name", "order", file) as deploy:
+        with background(output, "--host", host, "deploy", "--stack", "order", file) as deploy:
             wait_for(lambda: "waits for order_migrate to complete" in output.read_text(), "the reason to be shown", 60)
             (migrate,) = task_processes(clean.wait_running("order_migrate", 1)).values()
             assert migrate is not None

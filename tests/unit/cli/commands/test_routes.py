@@ -66,7 +66,7 @@ def run(folder: Path, manager: Manager, *commands: str) -> list[CliResult]:
 
     async def main() -> list[CliResult]:
         async with serving(folder, manager) as host:
-            lines = [each.replace("deploy", f"deploy --name shop {folder}/shop.yml") for each in commands]
+            lines = [each.replace("deploy", f"deploy --stack shop {folder}/shop.yml") for each in commands]
             return [await orch("--host", host, *line.split()) for line in lines]
 
     return asyncio.run(main())
