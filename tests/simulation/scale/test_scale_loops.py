@@ -162,7 +162,7 @@ def test_the_end_of_a_task_costs_the_same_among_more_tasks(shape: str) -> None:
 )
 def test_a_change_to_many_slots_costs_the_same_per_slot(shape: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orch_manager.store.transaction.STAGED_OBJECTS", 16)
-    monkeypatch.setattr("orch_manager.control_loops.orchestrator.turn._LONGEST_REDECIDED", 0)
+    monkeypatch.setattr("orch_manager.control_loops.orchestrator.reconciliation._LONGEST_REDECIDED", 0)
 
     async def cost(size: int) -> Counter[str]:
         spec = service("web", size)
@@ -280,7 +280,7 @@ def test_leaving_out_slots_changes_no_decision(seed: int, monkeypatch: pytest.Mo
     """Updates, canaries, pauses, jobs, scaling, placements, failures, drains and lost nodes overlap at random."""
     rng, results = random.Random(seed), compare_with_all_tasks(monkeypatch)
     monkeypatch.setattr(focus, "_QUEUED_SHOWN", 2)
-    monkeypatch.setattr("orch_manager.control_loops.orchestrator.turn._LONGEST_REDECIDED", 0)
+    monkeypatch.setattr("orch_manager.control_loops.orchestrator.reconciliation._LONGEST_REDECIDED", 0)
     monkeypatch.setattr("orch_manager.store.transaction.STAGED_OBJECTS", 20)
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""A service's turn in a step of the orchestrator: what it reads, what it writes, and what is left for later."""
+"""One service's reconciliation in a step of the orchestrator: what it reads, what it writes, and what is left for later."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from orch_proto.objects_pb2 import Service
 _LONGEST_REDECIDED: Final = STAGED_OBJECTS
 
 
-class Turn:
+class Reconciliation:
     """Applies the decisions about one service, as far as they fit into the transaction.
 
     Args:
@@ -48,7 +48,7 @@ class Turn:
         self.awaits_reports = awaits_reports
         self._service_id = service_id
         self._ids = ids
-        #: When the service needs another turn although nothing has changed.
+        #: When the service needs another reconciliation although nothing has changed.
         self.wake_ms: int | None = None
         #: Whether it needs one in the next step.
         self.is_unfinished = False
@@ -63,7 +63,7 @@ class Turn:
         return service
 
     def wake_at(self, at_ms: int | None) -> None:
-        """Requests another turn no later than `at_ms`, if that is given."""
+        """Requests another reconciliation no later than `at_ms`, if that is given."""
         if at_ms is not None and (self.wake_ms is None or at_ms < self.wake_ms):
             self.wake_ms = at_ms
 
