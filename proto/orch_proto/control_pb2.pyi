@@ -3132,7 +3132,7 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def blocked_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The hosts of the caller's team that admit nobody, because a login service outside the team cannot answer."""
+        """The hosts of the caller's team that admit nobody, because a forward-auth service outside the team cannot answer."""
 
     def __init__(
         self,

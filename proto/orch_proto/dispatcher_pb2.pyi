@@ -1804,15 +1804,15 @@ class AssignedAccessRules(_message.Message):
     PASSWORD_SALT_FIELD_NUMBER: _builtins.int
     PASSWORD_DIGESTS_FIELD_NUMBER: _builtins.int
     FORWARD_AUTH_FIELD_NUMBER: _builtins.int
-    LOGIN_OWNER_FIELD_NUMBER: _builtins.int
+    FORWARD_AUTH_OWNER_FIELD_NUMBER: _builtins.int
     PUBLIC_PATHS_FIELD_NUMBER: _builtins.int
-    LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
+    FORWARD_AUTH_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     password_salt: _builtins.str
     """Letters and digits. If it is set, a request needs a password, even if there are no digests."""
     forward_auth: _builtins.str
-    login_owner: _builtins.str
+    forward_auth_owner: _builtins.str
     """Only a service with this `route_owner` is asked."""
-    login_route_path: _builtins.str
+    forward_auth_route_path: _builtins.str
     """No route with a shorter path is asked."""
     @_builtins.property
     def allow_ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1829,13 +1829,13 @@ class AssignedAccessRules(_message.Message):
         password_salt: _builtins.str = ...,
         password_digests: _abc.Iterable[_builtins.bytes] | None = ...,
         forward_auth: _builtins.str = ...,
-        login_owner: _builtins.str = ...,
+        forward_auth_owner: _builtins.str = ...,
         public_paths: _abc.Iterable[_builtins.str] | None = ...,
-        login_route_path: _builtins.str = ...,
+        forward_auth_route_path: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_ips", b"allow_ips", "forward_auth", b"forward_auth", "login_owner", b"login_owner", "login_route_path", b"login_route_path", "password_digests", b"password_digests", "password_salt", b"password_salt", "public_paths", b"public_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_ips", b"allow_ips", "forward_auth", b"forward_auth", "forward_auth_owner", b"forward_auth_owner", "forward_auth_route_path", b"forward_auth_route_path", "password_digests", b"password_digests", "password_salt", b"password_salt", "public_paths", b"public_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

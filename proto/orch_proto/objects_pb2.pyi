@@ -1477,11 +1477,11 @@ class HostAccessRules(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ACCESS_RULES_FIELD_NUMBER: _builtins.int
-    LOGIN_OWNER_FIELD_NUMBER: _builtins.int
-    LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
-    login_owner: _builtins.str
+    FORWARD_AUTH_OWNER_FIELD_NUMBER: _builtins.int
+    FORWARD_AUTH_ROUTE_PATH_FIELD_NUMBER: _builtins.int
+    forward_auth_owner: _builtins.str
     """Identifies the stack or service that may answer `access_rules.forward_auth`."""
-    login_route_path: _builtins.str
+    forward_auth_route_path: _builtins.str
     """The path of the route that `access_rules.forward_auth` has led to. No route with a shorter one may answer it."""
     @_builtins.property
     def access_rules(self) -> _types_pb2.AccessRules: ...
@@ -1489,12 +1489,12 @@ class HostAccessRules(_message.Message):
         self,
         *,
         access_rules: _types_pb2.AccessRules | None = ...,
-        login_owner: _builtins.str = ...,
-        login_route_path: _builtins.str = ...,
+        forward_auth_owner: _builtins.str = ...,
+        forward_auth_route_path: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access_rules", b"access_rules"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_rules", b"access_rules", "login_owner", b"login_owner", "login_route_path", b"login_route_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_rules", b"access_rules", "forward_auth_owner", b"forward_auth_owner", "forward_auth_route_path", b"forward_auth_route_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,7 +38,7 @@ if [ ! -x "$prefix/bin/restic" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge restic=0
 fi
 
-# A login service for the tests of access rules.
+# A forward-auth service for the tests of access rules.
 prefix=/var/cache/orch-tests/oauth2-proxy
 if [ ! -x "$prefix/bin/oauth2-proxy" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge oauth2-proxy=7

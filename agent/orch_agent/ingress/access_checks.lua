@@ -8,7 +8,7 @@ local access_rules = Map.new(ACCESS_RULES_MAP, Map._beg)
 local SOCKET = os.getenv("DIRECTORY") .. "/" .. SUCCESSOR_SOCKET
 -- A reply must fit in one buffer.
 local REPLY_BYTES = 28000
-local TO_LOGIN = {
+local TO_FORWARD_AUTH = {
   "cookie", "authorization", "proxy-authorization", "accept", "accept-language", "user-agent", "origin",
   "x-requested-with",
 }
@@ -29,13 +29,14 @@ local function owner_of(route) return route:match(FIELD.owner) end
 local function rules_id_of(route) return route:match(FIELD.rules_id) end
 local function is_localhost(host) return ("." .. host):find("%.localhost$") end
 
--- Returns the host, the path with its query, the owner and the route's path of a host's login service.
-local function login_of(parts)
+-- Returns the host, the path with its query, the owner and the route's path of a host's forward-auth service.
+local function forward_auth_of(parts)
   local host, path, owner, route_path = parts:match("^[^:]*:[^:]*:([^:/]*)([^:]*):([^:]*):([^:]*)")
   return host, path == "" and "/" or path, owner, route_path
 end
 
--- Returns whether a route would only be a fallback for the login service. Many applications answer any path with 200.
+-- Returns whether a route would only be a fallback for the forward-auth service.
+-- Many applications answer any path with 200.
 local function is_stand_in(host, route_path, route)
   -- Without a final slash, only a shorter path matches.
   if route == routes:lookup(routed_name(host) .. route_path) then return true end
@@ -44,7 +45,7 @@ local function is_stand_in(host, route_path, route)
   if wildcard and wildcard:match(FIELD.service_id) == route:match(FIELD.service_id) then return true end
   if not rules_id_of(route) then return false end
   local parts = access_rules:lookup(rules_id_of(route) .. "/parts")
-  return not parts or login_of(parts) ~= ""
+  return not parts or forward_auth_of(parts) ~= ""
 end
 
 -- A question bypasses the access rules, so it cannot cause another question. Therefore it must not reach what
@@ -55,14 +56,14 @@ local function may_ask(asking_host, asking_route, host, path, route)
   return not rules_id_of(route) or access_rules:lookup(rules_id_of(route) .. "/public" .. path .. "/")
 end
 
--- Routes a question, if it goes to the login service of the request that it describes.
+-- Routes a question, if it goes to the forward-auth service of the request that it describes.
 core.register_action("route_question", {"http-req"}, function(txn)
   local asking_host = txn.sf:req_fhdr("x-forwarded-host")
   local asking_route = find_route(asking_host, txn.sf:req_fhdr("x-forwarded-uri"):match("^[^?]*"))
   local rules_id = asking_route and rules_id_of(asking_route)
   local parts = rules_id and access_rules:lookup(rules_id .. "/parts")
   if not parts then return end
-  local host, path, owner, route_path = login_of(parts)
+  local host, path, owner, route_path = forward_auth_of(parts)
   if host ~= txn.sf:req_fhdr("host") or path ~= txn.sf:pathq() then return end
   path = txn.sf:path() -- without the query
   local route = find_route(host, path)
@@ -76,7 +77,7 @@ core.register_action("route_question", {"http-req"}, function(txn)
 end)
 
 local function question(txn)
-  local host, path = login_of(txn:get_var("txn.parts"))
+  local host, path = forward_auth_of(txn:get_var("txn.parts"))
   local lines = {
     "PROXY UNKNOWN",
     "GET " .. path .. " HTTP/1.0", -- so that the connection ends with the answer
@@ -90,7 +91,7 @@ local function question(txn)
   }
   local given = txn.http:req_get_headers()
   if txn:get_var("txn.has_password") then given.authorization = nil end
-  for _, name in ipairs(TO_LOGIN) do
+  for _, name in ipairs(TO_FORWARD_AUTH) do
     if given[name] then
       table.insert(lines, name .. ": " .. table.concat(given[name], name == "cookie" and "; " or ", ", 0))
     end
@@ -156,7 +157,7 @@ local function admit(txn, headers)
       if txn.f:req_fhdr_cnt(name) ~= 1 then return end
     end
   end
-  for number, cookie in ipairs(headers["set-cookie"] or {}) do txn:set_var("txn.login_cookie" .. number, cookie) end
+  for number, cookie in ipairs(headers["set-cookie"] or {}) do txn:set_var("txn.auth_cookie" .. number, cookie) end
   txn:set_var("txn.admitted", true)
 end
 
@@ -168,7 +169,7 @@ local function refuse(txn, status, headers, body)
   txn:done(reply)
 end
 
-core.register_action("login", {"http-req"}, function(txn)
+core.register_action("forward_auth", {"http-req"}, function(txn)
   local status, headers, body = parse(exchange(question(txn)))
   if present_route(txn) ~= txn:get_var("txn.route") or txn.sf:stopping() ~= "0" then
     -- The rules or the backend may have changed by now. Without a route, the request is passed on and starts again.

@@ -17,7 +17,7 @@ from orch_agent.ingress.maps import ACCESS_RULES_MAP, HOSTS_MAP, ROUTES_MAP
 from orch_proto import defaults
 
 _LOOKUP: Final = f"map_beg({ACCESS_RULES_MAP})"
-#: Only a login service may say who the user is.
+#: Only a forward-auth service may say who the user is.
 _IDENTITY_PREFIXES: Final = ("remote-", "x-auth-request-", "x-authentik-")
 #: Some frameworks take the path from these, and would serve another one than the access rules have seen.
 _PATH_HEADERS: Final = "(.*-)?(original|rewrite|override|unencoded|request)-(url|uri|path)$|script-name$"
@@ -28,7 +28,7 @@ _PLAIN_PATH: Final = "^(/[.]?[-_~@A-Za-z0-9][-._~@:,=+A-Za-z0-9]*)*/?$"
 _CLOSE_AFTER_BODY: Final = "http-request set-header Connection close if { req.hdr_val(content-length) gt 0 }"
 _UNAVAILABLE: Final = f"return {DOWN}"
 
-#: The proxy asks a login service through the successor's socket, which only its own user can open.
+#: The proxy asks a forward-auth service through the successor's socket, which only its own user can open.
 #: Only such a question has no source address.
 ROUTE_QUESTION: Final = f"""\
 acl has_source src -m found
@@ -53,7 +53,7 @@ if !is_open || {{ {route_entry.field("service_protection")} -m str {HAS_FORWARD_
   http-request {_UNAVAILABLE} unless {{ var(txn.parts) -m found }}
   acl needs_address var(txn.parts),field(1,:) -m len 1:
   acl needs_password var(txn.parts),field(2,:) -m len 1:
-  acl needs_login var(txn.parts),field(3,:) -m len 1:
+  acl needs_forward_auth var(txn.parts),field(3,:) -m len 1:
   http-request del-header Connection if {{ req.fhdr(connection) -i -m sub remote }}
 
   # Browsers also send the password to public paths, whose tasks must not see it either.
@@ -78,8 +78,8 @@ if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
 if needs_address !{{ var(txn.rules_id),concat(/allow/,req.address),{_LOOKUP} -m found }}
   http-request return status 401 hdr WWW-Authenticate 'Basic realm="restricted", charset="UTF-8"' \
 {TEXT} "this site needs a name and a password\n" if needs_password !{{ var(txn.has_password) -m found }}
-  http-request lua.login if needs_login
-  http-request {_UNAVAILABLE} if needs_login !{{ var(txn.admitted) -m found }}"""
+  http-request lua.forward_auth if needs_forward_auth
+  http-request {_UNAVAILABLE} if needs_forward_auth !{{ var(txn.admitted) -m found }}"""
 
 #: If a request has got other access rules while it was queued, its client repeats it. Passing it on would fail open:
 #: if the successor's socket takes no connection, HAProxy tries a task instead.
@@ -92,20 +92,20 @@ if {{ var(txn.has_new_rules) -m found }} !{{ var(txn.is_question) -m found }}
 #: A request that is passed on keeps its password for the successor. A question already has its headers.
 TO_TASK: Final = f"""\
 http-request del-header Authorization if {{ var(txn.has_password) -m found }} !passed_on
-  http-request set-timeout server {defaults.ROUTE_LOGIN_MS}ms if {{ var(txn.is_question) -m found }} !passed_on
+  http-request set-timeout server {defaults.FORWARD_AUTH_TIMEOUT_MS}ms if {{ var(txn.is_question) -m found }} !passed_on
   http-request allow if {{ var(txn.is_question) -m found }}"""
 
-_MOST_LOGIN_COOKIES: Final = 32
+_MOST_FORWARD_AUTH_COOKIES: Final = 32
 #: The frontend's last rules for responses, including the proxy's own. HAProxy 2.6 cannot run Lua on those.
-ADD_LOGIN_COOKIES: Final = "\n  ".join(
+ADD_FORWARD_AUTH_COOKIES: Final = "\n  ".join(
     (
-        "http-after-response allow unless { var(txn.login_cookie1) -m found }",
+        "http-after-response allow unless { var(txn.auth_cookie1) -m found }",
         # A shared cache must not give the session to others.
         "http-after-response add-header Cache-Control private",
         *(
-            f"http-after-response add-header Set-Cookie %[var(txn.login_cookie{number})] "
-            f"if {{ var(txn.login_cookie{number}) -m found }}"
-            for number in range(1, _MOST_LOGIN_COOKIES + 1)
+            f"http-after-response add-header Set-Cookie %[var(txn.auth_cookie{number})] "
+            f"if {{ var(txn.auth_cookie{number}) -m found }}"
+            for number in range(1, _MOST_FORWARD_AUTH_COOKIES + 1)
         ),
     )
 )
@@ -120,7 +120,7 @@ def script(queue_timeout_ms: int) -> str:
         "SUCCESSOR_SOCKET": repr(SUCCESSOR_SOCKET),
         "IDENTITY_PREFIXES": f"{{{', '.join(map(repr, _IDENTITY_PREFIXES))}}}",
         # A question may be queued twice, and must then connect and get its answer.
-        "QUESTION_S": 2 * (queue_timeout_ms + defaults.ROUTE_LOGIN_MS) // 1000,
+        "QUESTION_S": 2 * (queue_timeout_ms + defaults.FORWARD_AUTH_TIMEOUT_MS) // 1000,
     }
     head = "".join(f"local {name} = {value}\n" for name, value in constants.items())
     return route_entry.LUA_FIELDS + head + Path(__file__).with_name("access_checks.lua").read_text()

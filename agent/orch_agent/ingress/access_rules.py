@@ -13,7 +13,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from orch_agent.ingress.desired import MAX_PATH_LENGTH
-from orch_model.ingress.access_rule_syntax import is_valid_login
+from orch_model.ingress.access_rule_syntax import is_valid_forward_auth
 from orch_model.ingress.syntax import is_valid_path
 from orch_proto.dispatcher_pb2 import AssignedAccessRules, ServiceEndpoints
 
@@ -64,19 +64,19 @@ def entries(name: str, rules: AssignedAccessRules) -> dict[str, str]:
         return {}
     keys += [f"password/{digest.hex().upper()}" for digest in rules.password_digests]
     keys += [f"public{path}/" for path in rules.public_paths]
-    login_owner = owner_digest(rules.login_owner) if rules.login_owner else "nobody"
+    forward_auth_owner = owner_digest(rules.forward_auth_owner) if rules.forward_auth_owner else "nobody"
     parts = (
         "allow" if rules.allow_ips else "",
         rules.password_salt,
         rules.forward_auth,
-        login_owner,
-        rules.login_route_path,
+        forward_auth_owner,
+        rules.forward_auth_route_path,
     )
     return {f"{name}/{key}": "on" for key in keys} | {main_key(name): ":".join(parts)}
 
 
 def _is_valid(rules: AssignedAccessRules) -> bool:
-    if rules.forward_auth and not is_valid_login(rules.forward_auth):
+    if rules.forward_auth and not is_valid_forward_auth(rules.forward_auth):
         return False
     if rules.password_digests and not rules.password_salt:
         return False
@@ -84,9 +84,10 @@ def _is_valid(rules: AssignedAccessRules) -> bool:
         bool(rules.allow_ips or rules.password_salt or rules.forward_auth)
         and _SALT.fullmatch(rules.password_salt) is not None
         and all(len(digest) == _DIGEST_BYTES for digest in rules.password_digests)
-        and all(map(is_valid_path, (rules.login_route_path, *rules.public_paths)))
+        and all(map(is_valid_path, (rules.forward_auth_route_path, *rules.public_paths)))
         and all(
-            len(each) <= MAX_PATH_LENGTH for each in (rules.forward_auth, rules.login_route_path, *rules.public_paths)
+            len(each) <= MAX_PATH_LENGTH
+            for each in (rules.forward_auth, rules.forward_auth_route_path, *rules.public_paths)
         )
         and "" not in rules.public_paths
     )

@@ -239,7 +239,7 @@ unless {{ var(txn.route) -m found }}
   # This also applies to the proxy's own responses.
   http-after-response set-header Strict-Transport-Security %[{route_entry.field("hsts")}] \
 if {{ {route_entry.has("hsts")} }} {{ var(txn.proto) -m str https }}
-  {access_checks.ADD_LOGIN_COOKIES}
+  {access_checks.ADD_FORWARD_AUTH_COOKIES}
 
 # These only hold tables. An agent would take a further backend for that of a route.
 frontend {TIMES_TABLE} from clients

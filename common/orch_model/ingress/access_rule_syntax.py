@@ -47,8 +47,8 @@ def parse_public_path(text: str) -> str:
     return path
 
 
-def parse_login(text: str) -> str:
-    """Returns ``HOST[/PATH[?QUERY]]``. A final slash stays, because it can matter to the login service.
+def parse_forward_auth(text: str) -> str:
+    """Returns ``HOST[/PATH[?QUERY]]``. A final slash stays, because it can matter to the forward-auth service.
 
     Raises:
         ValueError: it is not valid.
@@ -68,9 +68,9 @@ def parse_login(text: str) -> str:
     return f"{host}/{target}" if target else host
 
 
-def is_valid_login(text: str) -> bool:
-    """Returns whether a text is a login address in normal form."""
-    return not any(_value_problems("forward_auth", [text], parse_login))
+def is_valid_forward_auth(text: str) -> bool:
+    """Returns whether a text is a forward-auth address in normal form."""
+    return not any(_value_problems("forward_auth", [text], parse_forward_auth))
 
 
 def access_rule_problems(rules: AccessRules) -> Iterator[str]:
@@ -81,7 +81,7 @@ def access_rule_problems(rules: AccessRules) -> Iterator[str]:
     yield from _value_problems("allow_ips", rules.allow_ips, parse_range)
     yield from _value_problems("public_paths", rules.public_paths, parse_public_path)
     if rules.forward_auth:
-        yield from _value_problems("forward_auth", [rules.forward_auth], parse_login)
+        yield from _value_problems("forward_auth", [rules.forward_auth], parse_forward_auth)
 
 
 def _value_problems(key: str, values: Iterable[str], parse: Callable[[str], str]) -> Iterator[str]:

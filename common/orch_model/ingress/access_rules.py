@@ -1,4 +1,4 @@
-"""Reads the access rules in force, and finds who answers their logins. See docs/decisions/0103-access-rules.md."""
+"""Reads the access rules in force, and finds who may answer forward auth. See docs/decisions/0103-access-rules.md."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import AccessRules, Route
 
-#: How a user lets another owner answer a login.
-REBIND_ADVICE: Final = "repeat `orch deploy` for this service, or change its login, for example by adding ?v=2"
+#: How a user lets another owner's forward-auth service answer.
+REBIND_ADVICE: Final = "repeat `orch deploy` for this service, or change its forward_auth, for example by adding ?v=2"
 _SALT_LENGTH: Final = 32
 
 
@@ -35,14 +35,14 @@ def owner_name(key: str) -> str:
     return key.partition("/")[2]
 
 
-def may_decide_for(login_owner: str, service: Service) -> bool:
+def may_decide_for(forward_auth_owner: str, service: Service) -> bool:
     """Returns whether an owner may see the cookies of a service's clients, and admit them."""
-    team = owner_team(login_owner)
+    team = owner_team(forward_auth_owner)
     return not team or team == service.team  # the administrators have none
 
 
-def login_host(rules: AccessRules) -> str:
-    """Returns the host that the rules' login names, or an empty string."""
+def forward_auth_host(rules: AccessRules) -> str:
+    """Returns the host in the rules' forward-auth address, or an empty string."""
     return rules.forward_auth.partition("/")[0]
 
 
@@ -66,7 +66,8 @@ def assigned_routes(service: Service) -> list[Route]:
 def protected_names(service: Service) -> set[str]:
     """Returns a service's protected hosts and the wildcards that could serve them. Only ingress nodes get these.
 
-    With a login, all its hosts count, because a node needs the access rules to remove a forged identity from requests.
+    With forward auth, all the service's hosts count, because a node needs the access rules to remove a forged identity
+    from requests.
     """
     if service.pending_delete:
         return set()
@@ -88,7 +89,7 @@ def assigned_access_rules(service: Service) -> dict[str, AssignedAccessRules]:
         if rules.basic_auth or rules.basic_auth_id:
             # An ID is random and its content never changes, so the salt also tells which passwords a node has.
             assigned[host].password_salt = hashlib.sha256(rules.basic_auth_id.encode()).hexdigest()[:_SALT_LENGTH]
-        if may_decide_for(stored.login_owner, service):  # one of them may have changed its team
-            assigned[host].login_owner = stored.login_owner
-            assigned[host].login_route_path = stored.login_route_path
+        if may_decide_for(stored.forward_auth_owner, service):  # one of them may have changed its team
+            assigned[host].forward_auth_owner = stored.forward_auth_owner
+            assigned[host].forward_auth_route_path = stored.forward_auth_route_path
     return assigned

@@ -128,7 +128,8 @@ def routes_digest(
     for of_service in rules_by_host:
         # The salt stands for the passwords. With their digests, a caller could test guesses.
         lines += (
-            f"{host} {rules.password_salt} {rules.forward_auth} {rules.login_owner} {rules.login_route_path} "
+            f"{host} {rules.password_salt} {rules.forward_auth} "
+            f"{rules.forward_auth_owner} {rules.forward_auth_route_path} "
             + " ".join([*rules.allow_ips, *rules.public_paths])
             for host, rules in of_service.items()
         )

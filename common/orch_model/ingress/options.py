@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from orch_model.ingress.access_rule_syntax import parse_login, parse_public_path, parse_range
+from orch_model.ingress.access_rule_syntax import parse_forward_auth, parse_public_path, parse_range
 from orch_model.ingress.parsing import parse_host, parse_path
 from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS, Choice, Switch, Syntax, Text, YamlMapping
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, ROUTE_PROTOCOL_UNSPECIFIED, Route
@@ -142,7 +142,7 @@ _ROWS: Final = (
     RouteOption(
         "forward_auth",
         "access_rules.forward_auth",
-        Text("HOST/PATH", parse_login),
+        Text("HOST/PATH", parse_forward_auth),
         "a routed service that decides about each request",
     ),
     RouteOption(

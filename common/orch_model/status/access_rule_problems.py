@@ -1,4 +1,4 @@
-"""Finds the access rules that admit nobody, because their login service cannot answer."""
+"""Finds the access rules that admit nobody, because their forward-auth service cannot answer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orch_model.ingress.access_rules import (
     owner_name,
     owner_team,
 )
-from orch_model.ingress.logins import LoginTarget, LoginTargets, why_not_asked
+from orch_model.ingress.forward_auth import ForwardAuthTarget, ForwardAuthTargets, why_not_asked
 from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
@@ -24,6 +24,8 @@ from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Service
 
+#: The topic in a problem's key. It keeps the old word for forward auth, because keys are stored and sent to webhooks.
+_TOPIC: Final = "login"
 _ASK_ADMIN: Final = "Ask an admin, whose `orch status` says why."
 
 
@@ -35,35 +37,35 @@ def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     for service in sorted(snapshot.services.values(), key=lambda each: each.spec.annotations.name):
         for host in {route.host for route in assigned_routes(service)}:
             by_host.setdefault(host, []).append(service)
-    logins = LoginTargets(lambda host: by_host.get(host, ()))
+    targets = ForwardAuthTargets(lambda host: by_host.get(host, ()))
     for host, services in by_host.items():
         # The problem belongs to the service that declares the access rules, if there is one.
         services.sort(key=lambda each: host not in map(route_name, each.spec.endpoint.routes))
         protected = next((each for each in services if host in each.protected_hosts and not is_stopped(each)), None)
         if protected is None or not protected.protected_hosts[host].access_rules.forward_auth:
             continue
-        if problem := login_problem(
-            snapshot, protected, host, logins.find(protected.protected_hosts[host].access_rules)
+        if problem := forward_auth_problem(
+            snapshot, protected, host, targets.find(protected.protected_hosts[host].access_rules)
         ):
             yield problem
 
 
-def has_foreign_login(protected: Service, host: str) -> bool:
-    """Returns whether the login of a host is bound to an owner that the team of its service cannot see."""
+def has_foreign_forward_auth(protected: Service, host: str) -> bool:
+    """Returns whether a host's forward auth is bound to an owner that the team of its service cannot see."""
     stored = protected.protected_hosts[host]
-    return bool(stored.access_rules.forward_auth) and protected.team not in ("", owner_team(stored.login_owner))
+    return bool(stored.access_rules.forward_auth) and protected.team not in ("", owner_team(stored.forward_auth_owner))
 
 
-def login_problem(
-    snapshot: Snapshot, protected: Service, host: str, target: LoginTarget | None
+def forward_auth_problem(
+    snapshot: Snapshot, protected: Service, host: str, target: ForwardAuthTarget | None
 ) -> ClusterProblem | None:
-    """Returns the problem of a host whose login leads to `target`, if that cannot answer."""
+    """Returns the problem of a host whose forward-auth address leads to `target`, if that cannot answer."""
     summary = f"admits nobody to {host}"
-    trouble = _login_trouble(snapshot, protected, host, target)
+    trouble = _forward_auth_trouble(snapshot, protected, host, target)
     impact = None
-    if has_foreign_login(protected, host):
+    if has_foreign_forward_auth(protected, host):
         address = protected.protected_hosts[host].access_rules.forward_auth
-        cause = f"its login {address}, which is outside the team, cannot answer"
+        cause = f"its forward-auth service {address}, which is outside the team, cannot answer"
         impact = Impact(frozenset({snapshot.stack_name(protected)}), summary, cause, _ASK_ADMIN)
         # A team's snapshot lacks that service, so a manager has looked at it.
         if snapshot.info.team and host not in snapshot.info.blocked_hosts:
@@ -72,22 +74,27 @@ def login_problem(
             trouble = cause, _ASK_ADMIN
     if trouble is None:
         return None
-    return replace(problem_of_service(snapshot, protected, Finding(f"login/{host}", summary, *trouble)), impact=impact)
+    return replace(
+        problem_of_service(snapshot, protected, Finding(f"{_TOPIC}/{host}", summary, *trouble)), impact=impact
+    )
 
 
-def _login_trouble(
-    snapshot: Snapshot, protected: Service, host: str, target: LoginTarget | None
+def _forward_auth_trouble(
+    snapshot: Snapshot, protected: Service, host: str, target: ForwardAuthTarget | None
 ) -> tuple[str, str] | None:
     """Returns the cause and the advice."""
     stored = protected.protected_hosts[host]
-    subject = f"its login {stored.access_rules.forward_auth}"
-    if not may_decide_for(owner_key(target.service) if target else stored.login_owner, protected):
-        return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
+    subject = f"its forward-auth address {stored.access_rules.forward_auth}"
+    if not may_decide_for(owner_key(target.service) if target else stored.forward_auth_owner, protected):
+        return (
+            f"{subject} belongs to another team",
+            "Use a forward-auth service of the same team, or of the administrators.",
+        )
     if target is None:
-        advice = f"Deploy the login service with that route. If it is in a new stack, then {REBIND_ADVICE}."
+        advice = f"Deploy the forward-auth service with that route. If it is in a new stack, then {REBIND_ADVICE}."
         return f"{subject} leads to no service", advice
     found = target.service
-    if owner_key(found) != stored.login_owner:
+    if owner_key(found) != stored.forward_auth_owner:
         cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the rules were set"
         return cause, f"If that may decide who enters, {REBIND_ADVICE}."
     if refusal := why_not_asked(host, protected, target):
@@ -99,8 +106,8 @@ def _login_trouble(
 def _task_trouble(snapshot: Snapshot, found: Service) -> tuple[str, str] | None:
     name = found.spec.annotations.name
     if is_stopped(found):
-        return f"its login service {name} is stopped", f"Start it: `{start_command(found)}`."
+        return f"its forward-auth service {name} is stopped", f"Start it: `{start_command(found)}`."
     can_wake = found.spec.idle_after_ms and found.spec.mode.replicated.replicas
     if can_wake or count_tasks(found, snapshot.tasks_by_service[found.id], snapshot.down).running:
         return None
-    return f"its login service {name} has no running task", f"`orch explain {name}` says why."
+    return f"its forward-auth service {name} has no running task", f"`orch explain {name}` says why."

@@ -20,7 +20,7 @@ from orch_manager.store.access_rules import (
     claimants,
     claimed_hosts,
     declaring_routes,
-    login_targets,
+    forward_auth_targets,
     present_access_rules,
     protected_below,
     with_settled_access_rules,
@@ -28,8 +28,15 @@ from orch_manager.store.access_rules import (
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.ingress.access_rules import REBIND_ADVICE, login_host, may_decide_for, owner_key, owner_name, owner_team
-from orch_model.ingress.logins import LoginTargets, hides_sign_in, why_not_asked
+from orch_model.ingress.access_rules import (
+    REBIND_ADVICE,
+    forward_auth_host,
+    may_decide_for,
+    owner_key,
+    owner_name,
+    owner_team,
+)
+from orch_model.ingress.forward_auth import ForwardAuthTargets, hides_sign_in, why_not_asked
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import wildcard_of
@@ -68,7 +75,7 @@ def admit_access_rules(
         is_deploy: whether the specs come from a file. An update repeats what is stored, so only its changes count.
 
     Raises:
-        OrchError: the passwords are not valid, the login service is another team's, or the rules are too large.
+        OrchError: the passwords are not valid, the forward-auth service is another team's, or the rules are too large.
     """
     after = PendingState(reader)
     for item in written:
@@ -95,7 +102,7 @@ def admit_access_rules(
     if declarers:
         _check_wildcards(reader, after, hosts, what)
         _check_sizes(after, hosts, what)
-    warnings += _unusable_logins(after, hosts)
+    warnings += _unusable_forward_auth(after, hosts)
     changed = [host for host in hosts if access_rules_of(after, host) not in (None, access_rules_of(reader, host))]
     return AdmittedAccessRules(declared, [*warnings, *_gap_warnings(after, hosts), *_node_warnings(reader, changed)])
 
@@ -115,7 +122,7 @@ def _declarations(
     """Returns the access rules that some services declare, and warnings."""
     declared: dict[str, HostAccessRules | None] = {}
     warnings: list[str] = []
-    logins = login_targets(after)
+    targets = forward_auth_targets(after)
     for service in declaring:
         for host, route in declaring_routes(service).items():
             present = present_access_rules(before, host, [service]) or HostAccessRules()
@@ -126,23 +133,23 @@ def _declarations(
                     lost = _lost_parts(present.access_rules, route.access_rules)
                     warnings.append(f"{host} is now open to everyone: its route no longer has {lost}")
             elif is_deploy or route.access_rules != present.access_rules:
-                rules = declared[host] = _admit(after, logins, service, route, present, what=what)
+                rules = declared[host] = _admit(after, targets, service, route, present, what=what)
                 if not is_deploy and route.access_rules.forward_auth == present.access_rules.forward_auth:
-                    rules.login_owner = present.login_owner
-                    rules.login_route_path = _login_route_path(logins, present)
+                    rules.forward_auth_owner = present.forward_auth_owner
+                    rules.forward_auth_route_path = _forward_auth_route_path(targets, present)
                 if access_rules_of(before, host) and (lost := _lost_parts(present.access_rules, route.access_rules)):
                     warnings.append(f"{host} may admit more clients now: its route no longer has {lost}")
-                warnings += _login_warnings(logins, host, rules, present)
+                warnings += _forward_auth_warnings(targets, host, rules, present)
     return declared, warnings
 
 
 def _renewed_access_rules(
     before: StoreReader, after: StoreReader, declaring: Collection[Service], declared: AccessRulesByHost
 ) -> Iterator[tuple[str, HostAccessRules]]:
-    """Yields the owner's other access rules whose login has got its route, or whose secret has new content.
+    """Yields the owner's other access rules whose forward-auth service has got its route, or whose secret changed.
 
-    `docker stack deploy` may create a login service after the access rules. Only rules that no route declares take
-    the passwords of declared ones.
+    `docker stack deploy` may create a forward-auth service after the access rules. Only rules that no route declares
+    take the passwords of declared ones.
     """
     routed = [service for service in declaring if service.spec.endpoint.routes]
     ids = {service.id for service in routed}
@@ -151,22 +158,22 @@ def _renewed_access_rules(
     kept = {host: each for key in ids for host, each in (before.get(Service, key) or Service()).protected_hosts.items()}
     with_route = {host for key in ids for host in declaring_routes(after.get(Service, key) or Service())}
     latest = {each.access_rules.basic_auth: each.access_rules.basic_auth_id for each in declared.values() if each}
-    logins = login_targets(after)
+    targets = forward_auth_targets(after)
     for host in kept.keys() - declared.keys():
         renewed = deepcopy(kept[host])
-        renewed.login_route_path = _login_route_path(logins, renewed)
+        renewed.forward_auth_route_path = _forward_auth_route_path(targets, renewed)
         if host not in with_route and (secret_id := latest.get(renewed.access_rules.basic_auth)):
             renewed.access_rules.basic_auth_id = secret_id
         if renewed != kept[host]:
             yield host, renewed
 
 
-def _login_route_path(logins: LoginTargets, stored: HostAccessRules) -> str:
-    """Returns the path that a login is bound to, or the longer one at which its owner now answers it."""
-    target = logins.find(stored.access_rules)
-    if target is None or owner_key(target.service) != stored.login_owner:
-        return stored.login_route_path
-    return max(stored.login_route_path, target.route.path, key=len)
+def _forward_auth_route_path(targets: ForwardAuthTargets, stored: HostAccessRules) -> str:
+    """Returns the path that a forward-auth address is bound to, or the longer one at which its owner now answers it."""
+    target = targets.find(stored.access_rules)
+    if target is None or owner_key(target.service) != stored.forward_auth_owner:
+        return stored.forward_auth_route_path
+    return max(stored.forward_auth_route_path, target.route.path, key=len)
 
 
 def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[str], what: str) -> None:
@@ -224,7 +231,13 @@ def _lost_parts(old: AccessRules, new: AccessRules) -> str:
 
 
 def _admit(
-    after: StoreReader, logins: LoginTargets, service: Service, route: Route, present: HostAccessRules, *, what: str
+    after: StoreReader,
+    targets: ForwardAuthTargets,
+    service: Service,
+    route: Route,
+    present: HostAccessRules,
+    *,
+    what: str,
 ) -> HostAccessRules:
     """Checks only what is new, so that what runs can be deployed again."""
     rules = route.access_rules
@@ -240,44 +253,50 @@ def _admit(
             parse_passwords(secret.spec.data)
         except ValueError as error:
             raise InvalidArgument(what, f"{subject}: {error}", route=route.host) from None
-    if login_host(rules) == login_host(present.access_rules):
-        return bound_access_rules(logins, service, rules, present)
-    routed = logins.owner(rules)
+    if forward_auth_host(rules) == forward_auth_host(present.access_rules):
+        return bound_access_rules(targets, service, rules, present)
+    routed = targets.owner(rules)
     if routed and not may_decide_for(routed, service):
-        why = f"the login {rules.forward_auth} belongs to another team, which would see the cookies of {route.host}"
+        subject = f"the forward-auth service {rules.forward_auth}"
+        why = f"{subject} belongs to another team, which would see the cookies of {route.host}"
         raise FailedPrecondition(
-            what, why, "use a login service of the same team, or of the administrators", route=route.host
+            what, why, "use a forward-auth service of the same team, or of the administrators", route=route.host
         )
-    return bound_access_rules(logins, service, rules)
+    return bound_access_rules(targets, service, rules)
 
 
-def _login_warnings(logins: LoginTargets, host: str, new: HostAccessRules, present: HostAccessRules) -> Iterator[str]:
-    login = new.access_rules.forward_auth
-    if not login:
+def _forward_auth_warnings(
+    targets: ForwardAuthTargets, host: str, new: HostAccessRules, present: HostAccessRules
+) -> Iterator[str]:
+    address = new.access_rules.forward_auth
+    if not address:
         return
-    if logins.owner(new.access_rules) != new.login_owner:
+    if targets.owner(new.access_rules) != new.forward_auth_owner:
         yield (
-            f"{host} admits nobody until {_shown(new.login_owner)} routes {login}: "
+            f"{host} admits nobody until {_shown(new.forward_auth_owner)} routes {address}: "
             f"if another stack is to do that, deploy it, and then {REBIND_ADVICE}"
         )
-    elif login_host(new.access_rules) == login_host(present.access_rules) and new.login_owner != present.login_owner:
-        yield f"{_shown(new.login_owner)} now decides who enters {host}, instead of {_shown(present.login_owner)}"
+    elif (
+        forward_auth_host(new.access_rules) == forward_auth_host(present.access_rules)
+        and new.forward_auth_owner != present.forward_auth_owner
+    ):
+        yield f"{_shown(new.forward_auth_owner)} now decides who enters {host}, instead of {_shown(present.forward_auth_owner)}"
 
 
-def _unusable_logins(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
-    """Warns of the logins that have the right owner, and still let nobody in."""
-    logins = login_targets(after)
+def _unusable_forward_auth(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
+    """Warns of the forward-auth services that have the right owner, and still let nobody in."""
+    targets = forward_auth_targets(after)
     for host in hosts:
         stored = access_rules_of(after, host) or HostAccessRules()
-        target = logins.find(stored.access_rules)
-        if target is None or owner_key(target.service) != stored.login_owner:
+        target = targets.find(stored.access_rules)
+        if target is None or owner_key(target.service) != stored.forward_auth_owner:
             continue
         protected = next(each for each in claimants(after, host) if host in each.protected_hosts)
         if trouble := why_not_asked(host, protected, target):
             yield f"{host} admits nobody, because {': '.join(trouble)}"
         elif hides_sign_in(host, stored.access_rules, target.route):
             advice = f"if users sign in there, add {target.route.path} to `public_paths`"
-            yield f"{host} also protects its login service: {advice}"
+            yield f"{host} also protects its forward-auth service: {advice}"
 
 
 def _shown(owner: str) -> str:

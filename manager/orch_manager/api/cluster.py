@@ -31,11 +31,11 @@ from orch_manager.state.census import Census
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.reconcile_errors import objects_with_reconcile_error
 from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, known_state
-from orch_manager.store.access_rules import login_targets
+from orch_manager.store.access_rules import forward_auth_targets
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_model.nodes import node_problems, node_status
-from orch_model.status.access_rule_problems import has_foreign_login, login_problem
+from orch_model.status.access_rule_problems import forward_auth_problem, has_foreign_forward_auth
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ORPHAN_PREFIX
@@ -267,15 +267,15 @@ class ClusterApi:
         return response
 
     def _blocked_hosts(self, team: str) -> Iterator[str]:
-        """Yields the hosts of a team that admit nobody because of a login service that it cannot see."""
-        logins = login_targets(self._store)
+        """Yields the hosts of a team that admit nobody because of a forward-auth service that it cannot see."""
+        targets = forward_auth_targets(self._store)
         for service in self._store.find(Service, team=team):
             for host, stored in service.protected_hosts.items():
-                if not has_foreign_login(service, host):
+                if not has_foreign_forward_auth(service, host):
                     continue
-                target = logins.find(stored.access_rules)
+                target = targets.find(stored.access_rules)
                 snapshot = self._snapshot_of(target.service) if target else Snapshot(self._clock.unix_ms())
-                if login_problem(snapshot, service, host, target):
+                if forward_auth_problem(snapshot, service, host, target):
                     yield host
 
     def _snapshot_of(self, service: Service) -> Snapshot:

@@ -23,7 +23,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.access_rules import may_decide_for, owner_key
-from orch_model.ingress.logins import LoginTargets
+from orch_model.ingress.forward_auth import ForwardAuthTargets
 from orch_model.ingress.routes_and_ports import claimed_routes, served_routes
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_model.services.releases import is_leaving
@@ -86,26 +86,26 @@ def declaring_routes(service: Service) -> dict[str, Route]:
     )
 
 
-def login_targets(reader: StoreReader) -> LoginTargets:
-    """Returns where logins lead, until the state changes."""
-    return LoginTargets(lambda host: claimants(reader, host))
+def forward_auth_targets(reader: StoreReader) -> ForwardAuthTargets:
+    """Returns where forward-auth addresses lead, until the state changes."""
+    return ForwardAuthTargets(lambda host: claimants(reader, host))
 
 
 def bound_access_rules(
-    logins: LoginTargets, service: Service, rules: AccessRules, earlier: HostAccessRules | None = None
+    targets: ForwardAuthTargets, service: Service, rules: AccessRules, earlier: HostAccessRules | None = None
 ) -> HostAccessRules:
-    """Returns a service's access rules with the owner and the route that may answer their login."""
+    """Returns a service's access rules with the owner and the route that may answer their forward-auth address."""
     if not rules.forward_auth:
         return HostAccessRules(access_rules=rules)
-    bound = HostAccessRules(access_rules=rules, login_owner=owner_key(service))
-    if earlier is not None and may_decide_for(earlier.login_owner, service):
-        bound.login_owner = earlier.login_owner
+    bound = HostAccessRules(access_rules=rules, forward_auth_owner=owner_key(service))
+    if earlier is not None and may_decide_for(earlier.forward_auth_owner, service):
+        bound.forward_auth_owner = earlier.forward_auth_owner
     if earlier is not None and earlier.access_rules.forward_auth == rules.forward_auth:
-        bound.login_route_path = earlier.login_route_path
-    target = logins.find(rules)
+        bound.forward_auth_route_path = earlier.forward_auth_route_path
+    target = targets.find(rules)
     if target and may_decide_for(owner_key(target.service), service):
-        bound.login_owner = owner_key(target.service)
-        bound.login_route_path = max(bound.login_route_path, target.route.path, key=len)
+        bound.forward_auth_owner = owner_key(target.service)
+        bound.forward_auth_route_path = max(bound.forward_auth_route_path, target.route.path, key=len)
     return bound
 
 
@@ -153,14 +153,14 @@ def with_settled_access_rules(
     # Once for each service, which may have hundreds of hosts.
     routes = {host: (each, route) for each in concerned.values() for host, route in declaring_routes(each).items()}
     rules_by_host = dict(declared)
-    logins = login_targets(after)
+    targets = forward_auth_targets(after)
     for host in hosts - declared.keys():
         heirs = services[host] or services.get(wildcard_of(host), [])
         rules_by_host[host] = _inherited(before, host, heirs, new_owners)
         if rules_by_host[host] is None and host in routes:
             service, route = routes[host]
             rules_by_host[host] = (
-                bound_access_rules(logins, service, route.access_rules) if route.HasField("access_rules") else None
+                bound_access_rules(targets, service, route.access_rules) if route.HasField("access_rules") else None
             )
     unserved = hosts - {route.host for service in concerned.values() for route in served_routes(service)}
     on_wildcard = {host for host in unserved if rules_by_host[host] not in (None, rules_by_host.get(wildcard_of(host)))}
@@ -177,9 +177,12 @@ def _new_owners(before: StoreReader, services: Iterable[Service]) -> dict[str, s
 
 
 def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[str], owners: Iterable[str]) -> set[str]:
-    """Adds the hosts whose logins are bound to `owners`, each host's wildcard, and the protected hosts below that."""
+    """Adds the hosts whose forward auth is bound to `owners`, each host's wildcard, and the protected hosts below it."""
     found = hosts | {
-        host for owner in owners for each in after.find(Service, login_owner=owner) for host in each.protected_hosts
+        host
+        for owner in owners
+        for each in after.find(Service, forward_auth_owner=owner)
+        for host in each.protected_hosts
     }
     found |= {wildcard_of(host) for host in found if _route_claimants(after, wildcard_of(host))}
     for wildcard in list(filter(is_wildcard, found)):
@@ -213,12 +216,12 @@ def _inherited(
 ) -> HostAccessRules | None:
     """Returns the access rules that a host had, unless the host has passed to another stack."""
     kept = present_access_rules(before, host, services)
-    if kept is None or kept.login_owner not in new_owners:
+    if kept is None or kept.forward_auth_owner not in new_owners:
         return kept
-    # The login service has joined a team or a stack, and is still the same service.
-    owner = new_owners[kept.login_owner]
+    # The forward-auth service has joined a team or a stack, and is still the same service.
+    owner = new_owners[kept.forward_auth_owner]
     followed = HostAccessRules(
-        access_rules=kept.access_rules, login_owner=owner, login_route_path=kept.login_route_path
+        access_rules=kept.access_rules, forward_auth_owner=owner, forward_auth_route_path=kept.forward_auth_route_path
     )
     return followed if may_decide_for(owner, services[0]) else kept
 

@@ -82,8 +82,8 @@ PEER_LOST_MS: Final = _group.add(
 ROUTE_LAST_RESPONSE_MS: Final = _group.add(
     "time for which a request outlives its task", 120_000, "ms", "limit", "a slow client may still be reading"
 )
-ROUTE_LOGIN_MS: Final = _group.add(
-    "time for a login service's task to answer", 5000, "ms", "limit", "then the request gets 503"
+FORWARD_AUTH_TIMEOUT_MS: Final = _group.add(
+    "time for a forward-auth service's task to answer", 5000, "ms", "limit", "then the request gets 503"
 )
 IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")
 AUTOSCALE_INTERVAL_MS: Final = _group.add("time between autoscaling decisions", 5000, "ms", "default", "one heartbeat")

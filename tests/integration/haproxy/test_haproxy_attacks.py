@@ -53,7 +53,7 @@ async def test_an_open_host_of_the_same_service(harness: Harness) -> None:
 @pytest.mark.slow
 @with_harness()
 async def test_an_identity_through_an_open_host(harness: Harness) -> None:
-    """A program that believes a login service does so on all its hosts. Other programs keep those headers."""
+    """A program that believes a forward-auth service does so on all its hosts. Other programs keep those headers."""
     for rules, expected in ((AssignedAccessRules(forward_auth="auth.test"), None), (passwords(), "root")):
         await harness.assign("web", SHOP, OPEN, tasks=["web"], protected_hosts={SHOP.host: rules})
         assert (await harness.ask("open.test/", {"Remote-User": "root"})).seen["headers"].get("remote-user") == expected

@@ -19,13 +19,13 @@ API = web("a.test/api")
 
 
 @simulated
-async def test_more_logins_do_not_read_the_routes_again(world: World) -> None:
+async def test_more_forward_auth_addresses_do_not_read_the_routes_again(world: World) -> None:
     """Otherwise the cost of a plan is the square of its routes."""
     reads = []
     for count in (1, 10):
         routes = ", ".join(f"{{host: h{n}.test, forward_auth: l{n}.x.test/verify}}" for n in range(count))
         request = world.request(web=web(routes), auth=web("'*.x.test/verify'"))
-        with patch("orch_model.ingress.logins.assigned_routes", wraps=assigned_routes) as read:
+        with patch("orch_model.ingress.forward_auth.assigned_routes", wraps=assigned_routes) as read:
             await world.call("PlanStack", request, READER)
         reads.append(read.call_count)
     assert 0 < reads[0] == reads[1]

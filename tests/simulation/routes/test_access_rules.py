@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.guarantee("access rules fail closed"
 #: `World.deploy` calls its only secret "pem".
 CLOSED = "{host: a.test, basic_auth: pem}"
 OFFICE = "{host: a.test, allow_ips: [10.0.0.0/8]}"
-LOGIN = "{host: a.test, forward_auth: auth.test/verify}"
+FORWARD_AUTH = "{host: a.test, forward_auth: auth.test/verify}"
 API = web("a.test/api")
 WILDCARD = "'*.x.localhost'"
 BELOW = "{host: a.x.localhost, basic_auth: pem}"
@@ -199,35 +199,35 @@ async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
 
 
 @simulated
-async def test_a_login_is_bound_to_its_owner(world: World) -> None:
+async def test_forward_auth_is_bound_to_its_owner(world: World) -> None:
     """Only a deploy binds it to another one, and says so. That is never another team."""
 
-    async def move_login(old: str, new: str) -> None:
+    async def move_forward_auth(old: str, new: str) -> None:
         await world.call("RemoveStack", control.RemoveStackRequest(name=old))
         await world.settle()
         await world.deploy(new, web=web("auth.test"))
 
-    deploy = partial(world.deploy, web=web(LOGIN))
+    deploy = partial(world.deploy, web=web(FORWARD_AUTH))
     assert "admits nobody until stack shop routes auth.test/verify" in said(await deploy())
     await world.deploy("auth", web=web("auth.test"))
-    assert in_force(world).login_owner == "/stack shop"
+    assert in_force(world).forward_auth_owner == "/stack shop"
     assert said(await deploy()) == "stack auth now decides who enters a.test, instead of stack shop"
-    await move_login("auth", "auth")
+    await move_forward_auth("auth", "auth")
     assert not said(await deploy())
     await world.allow("evil", "auth.test")
-    await move_login("auth", "evil")
+    await move_forward_auth("auth", "evil")
     assert "admits nobody" in said(await deploy())
-    assert in_force(world).login_owner == "/stack auth"
+    assert in_force(world).forward_auth_owner == "/stack auth"
     with pytest.raises(FailedPrecondition, match="belongs to another team"):
-        await world.deploy("blog", web=web(LOGIN.replace("a.test", "b.test")))
+        await world.deploy("blog", web=web(FORWARD_AUTH.replace("a.test", "b.test")))
 
 
 @simulated
-async def test_a_login_that_lets_nobody_in_gives_a_warning(world: World) -> None:
+async def test_forward_auth_that_lets_nobody_in_gives_a_warning(world: World) -> None:
     """Each piece of advice ends it."""
 
-    async def deploy(login: str, **others: Any) -> str:
-        return said(await world.deploy(web=web(f"{{host: a.test, forward_auth: {login}}}"), **others))
+    async def deploy(address: str, **others: Any) -> str:
+        return said(await world.deploy(web=web(f"{{host: a.test, forward_auth: {address}}}"), **others))
 
     await world.deploy("auth", web=web("auth.localhost, {host: auth.test, allow_ips: ['::1']}"))
     assert "serves only hosts in .localhost" in await deploy("auth.localhost/verify")
@@ -237,51 +237,51 @@ async def test_a_login_that_lets_nobody_in_gives_a_warning(world: World) -> None
     assert "has no route of its own" in await deploy("a.test/typo/verify", api=API)
     assert "add /api to `public_paths`" in await deploy("a.test/api/verify", api=API)
     assert not await deploy("a.test/api/verify, public_paths: [/api]", api=API)
-    assert "give the login service the route a.test/api" in said(await remove(world, "shop_api"))
+    assert "give the forward-auth service the route a.test/api" in said(await remove(world, "shop_api"))
     assert "no longer has forward_auth" in said(await world.deploy(web=web(OFFICE)))
 
 
 @simulated
-async def test_a_login_does_not_fall_to_a_shorter_path(world: World) -> None:
-    """Not even a deploy binds it there, unless that changes the login."""
-    await world.deploy(web=web(LOGIN), site=web("auth.test"), sso=web("auth.test/verify"))
+async def test_forward_auth_does_not_fall_to_a_shorter_path(world: World) -> None:
+    """Not even a deploy binds it there, unless that changes the forward-auth address."""
+    await world.deploy(web=web(FORWARD_AUTH), site=web("auth.test"), sso=web("auth.test/verify"))
     await remove(world, "shop_sso")
-    assert "has no route of its own" in said(await world.deploy(web=web(LOGIN), site=web("auth.test")))
+    assert "has no route of its own" in said(await world.deploy(web=web(FORWARD_AUTH), site=web("auth.test")))
     (service,) = claimants(world.cluster.store, "a.test")
-    assert assigned_access_rules(service)["a.test"].login_route_path == "/verify"
-    assert not said(await world.deploy(web=web(LOGIN.replace("verify", "verify/2")), site=web("auth.test")))
+    assert assigned_access_rules(service)["a.test"].forward_auth_route_path == "/verify"
+    assert not said(await world.deploy(web=web(FORWARD_AUTH.replace("verify", "verify/2")), site=web("auth.test")))
 
 
 @simulated
-async def test_a_login_is_bound_to_a_route_that_comes_later(world: World) -> None:
+async def test_forward_auth_is_bound_to_a_route_that_comes_later(world: World) -> None:
     """`docker stack deploy` creates one service after another. Another stack's route needs an update of the rules."""
-    await world.deploy(web=web(LOGIN), site=web("auth.test"))
+    await world.deploy(web=web(FORWARD_AUTH), site=web("auth.test"))
     spec = world.spec("shop_site")
     spec.annotations.name, spec.endpoint.routes[0].path = "shop_sso", "/verify"
     await world.call("Create", control.CreateRequest(spec={"service": spec}))
-    assert in_force(world).login_route_path == "/verify"
+    assert in_force(world).forward_auth_route_path == "/verify"
     await remove(world, "shop_sso")
     assert "has no route of its own" in said(await world.update(world.spec()))
 
     await world.deploy("sso", site=web("sso.test"))
-    await world.deploy(web=web(LOGIN.replace("auth.test", "sso.test")))
+    await world.deploy(web=web(FORWARD_AUTH.replace("auth.test", "sso.test")))
     await world.deploy("sso", site=web("sso.test, sso.test/verify"))
-    assert not in_force(world).login_route_path
+    assert not in_force(world).forward_auth_route_path
     await world.update(world.spec())
-    assert in_force(world).login_route_path == "/verify"
+    assert in_force(world).forward_auth_route_path == "/verify"
 
 
 @simulated
-async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
+async def test_forward_auth_follows_its_stack_into_a_team(world: World) -> None:
     """It then no longer decides for the administrators."""
     await world.deploy("shop-auth", web=web("auth.test"))
-    await world.deploy(web=web(LOGIN), api=API)
-    await world.deploy("blog", web=web(LOGIN.replace("a.test", "b.test")))
+    await world.deploy(web=web(FORWARD_AUTH), api=API)
+    await world.deploy("blog", web=web(FORWARD_AUTH.replace("a.test", "b.test")))
     await world.allow("shop", "a.test", "auth.test")
-    assert in_force(world).login_owner == "shop/stack shop-auth"
-    assert not said(await world.deploy(user=SHOP, web=web(LOGIN), api=API))
+    assert in_force(world).forward_auth_owner == "shop/stack shop-auth"
+    assert not said(await world.deploy(user=SHOP, web=web(FORWARD_AUTH), api=API))
     (blog,) = claimants(world.cluster.store, "b.test")
-    assert assigned_access_rules(blog)["b.test"].login_owner == "/stack shop-auth"
+    assert assigned_access_rules(blog)["b.test"].forward_auth_owner == "/stack shop-auth"
 
 
 @simulated
@@ -318,9 +318,9 @@ async def test_access_rules_always_fit_into_what_nodes_get(world: World) -> None
 
 
 @simulated
-async def test_a_node_without_access_rules_gets_no_host_of_a_service_with_a_login(world: World) -> None:
+async def test_a_node_without_access_rules_gets_no_host_of_a_service_with_forward_auth(world: World) -> None:
     """It would pass a forged identity on."""
-    await world.deploy(web=web(f"{LOGIN}, open.test"), sso=web("auth.test"))
+    await world.deploy(web=web(f"{FORWARD_AUTH}, open.test"), sso=web("auth.test"))
     store = world.cluster.store
     parts = (open_part(store, header_of(store, service, Counter())) for service in store.all(Service))
     assert [route.host for part in parts for route in part.routes] == ["auth.test"]
@@ -430,16 +430,16 @@ async def test_hosts_that_a_wildcard_serves_cannot_pile_up(world: World) -> None
 
 
 @simulated
-async def test_an_update_rebinds_a_login_only_if_it_changes_it(world: World) -> None:
+async def test_an_update_rebinds_forward_auth_only_if_it_changes_it(world: World) -> None:
     """Clients send the whole spec, whatever the user has changed."""
-    await world.deploy(web=web(LOGIN))
+    await world.deploy(web=web(FORWARD_AUTH))
     await world.deploy("auth", web=web("auth.test"))
     spec = world.spec()
     spec.task.container.image = "web:2"
     await world.update(spec)
     spec.endpoint.routes[0].access_rules.public_paths.append("/hooks")
     assert "?v=2" in said(await world.update(spec))
-    assert in_force(world).login_owner == "/stack shop"
+    assert in_force(world).forward_auth_owner == "/stack shop"
     spec.endpoint.routes[0].access_rules.forward_auth += "?v=2"
     assert "stack auth now decides" in said(await world.update(spec))
 
@@ -518,7 +518,7 @@ async def test_an_external_secret_does_not_return_either(world: World) -> None:
 
 
 @simulated
-async def test_a_team_learns_that_the_login_of_the_administrators_blocks_its_host(world: World) -> None:
+async def test_a_team_learns_that_the_forward_auth_of_the_administrators_blocks_its_host(world: World) -> None:
     """It learns nothing about that service, and other teams learn nothing at all."""
 
     async def status() -> list[ClusterProblem]:
@@ -531,7 +531,7 @@ async def test_a_team_learns_that_the_login_of_the_administrators_blocks_its_hos
     await world.allow("shop", "a.test")
     await world.allow("evil")
     await world.deploy("private", web=web("auth.test"))
-    await world.deploy(user=SHOP, web=web(LOGIN))
+    await world.deploy(user=SHOP, web=web(FORWARD_AUTH))
     assert not await status()
     await world.cluster.scale("private_web", 0)
     (problem,) = await status()

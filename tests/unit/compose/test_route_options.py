@@ -8,9 +8,9 @@ from orch_compose.export import export_stack
 from orch_compose.isolated import load_isolated
 from orch_compose.syntax.report import ComposeError
 from orch_manager.api.stacks.changes import field_changes, route_changes
-from orch_model.ingress.access_rule_syntax import parse_login, parse_range
+from orch_model.ingress.access_rule_syntax import parse_forward_auth, parse_range
+from orch_model.ingress.forward_auth import ForwardAuthTargets
 from orch_model.ingress.listing import service_routes
-from orch_model.ingress.logins import LoginTargets
 from orch_model.ingress.one_line import parse_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.passwords import parse_passwords
@@ -70,8 +70,8 @@ def test_values_get_the_normal_form_that_managers_demand() -> None:
         assert f"write {normal}" in invalid_route_reason(
             Route(host="a.test", access_rules=AccessRules(allow_ips=[text]))
         )
-    assert parse_login("https://B.test/v/") == "b.test/v/"
-    assert parse_login("b.test?a=b") == "b.test/?a=b"
+    assert parse_forward_auth("https://B.test/v/") == "b.test/v/"
+    assert parse_forward_auth("b.test?a=b") == "b.test/?a=b"
     for rules in (
         AccessRules(),
         AccessRules(forward_auth="b.test/v\n"),
@@ -259,10 +259,10 @@ def test_a_plan_shows_new_passwords() -> None:
     assert (change.path, change.new_value) == ("x-orch.routes[a.test].basic_auth", "new content")
 
 
-def test_the_query_of_a_login_is_not_a_part_of_its_path() -> None:
+def test_the_query_of_forward_auth_is_not_a_part_of_its_path() -> None:
     """The route may have exactly that path."""
     stored = Service(spec=service("x-orch: {routes: a.test/verify}"))
-    assert LoginTargets(lambda _host: [stored]).find(AccessRules(forward_auth="a.test/verify?group=a"))
+    assert ForwardAuthTargets(lambda _host: [stored]).find(AccessRules(forward_auth="a.test/verify?group=a"))
 
 
 @pytest.mark.parametrize("line", [b"ann:one\n", b"#\n"])

@@ -16,7 +16,7 @@ from support.docs.stand_ins import program_layer
 
 pytestmark = [pytest.mark.local_ca, pytest.mark.guarantee("HTTPS is automatic")]
 
-#: Port 8080 speaks only HTTP/2. Port 8081 is a login service.
+#: Port 8080 speaks only HTTP/2. Port 8081 is a forward-auth service.
 SERVER = """
 global
   maxconn 100
@@ -28,12 +28,12 @@ frontend site
   # HAProxy 2.6 skips its rules for a response if the task resets the stream while the request's body is on its way.
   option http-buffer-request
   http-request return content-type text/plain lf-string %[hostname]
-frontend login
+frontend forward_auth
   bind :8081
   http-request return status 200 if { query group=a%2Cb } { req.cook(session) good }
   http-request return status 418
 """
-LOGIN = "sso.example.com/verify?group=a%2Cb"
+FORWARD_AUTH = "sso.example.com/verify?group=a%2Cb"
 USER = "ann:open:sesame"
 PASSWORD = basic(USER)
 SIGNED_IN = PASSWORD | {"Cookie": "session=good"}
@@ -43,7 +43,7 @@ WAYS = ("file", "flag", "label")
 
 def declare(playground: Playground, *allowed: str) -> None:
     """Creates or updates one service in each of `WAYS`."""
-    options = {"port": 8080, "basic_auth": "route_users", "forward_auth": LOGIN, "public_paths": "/hooks"}
+    options = {"port": 8080, "basic_auth": "route_users", "forward_auth": FORWARD_AUTH, "public_paths": "/hooks"}
     options |= {"sticky": "true", "protocol": "h2c", "hsts": "30d"}
     line = ",".join([*(f"{key}={value}" for key, value in options.items()), *(f"allow_ips={each}" for each in allowed)])
     route = {"host": "file.example.com", "allow_ips": allowed, **options}

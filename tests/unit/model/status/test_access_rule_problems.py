@@ -13,16 +13,16 @@ from orch_proto.objects_pb2 import Service
 from support.status.snapshots import HOST, routed
 
 
-def protected(login: str, owner: str = "") -> Snapshot:
+def protected(address: str, owner: str = "") -> Snapshot:
     snapshot = routed()
     service = snapshot.services["s"]
-    service.protected_hosts[HOST].access_rules.forward_auth = login
-    service.protected_hosts[HOST].login_owner = owner or owner_key(service)
+    service.protected_hosts[HOST].access_rules.forward_auth = address
+    service.protected_hosts[HOST].forward_auth_owner = owner or owner_key(service)
     return snapshot
 
 
 @pytest.mark.parametrize(
-    ("login", "cause"),
+    ("changes", "cause"),
     [
         (Service(pending_delete=True), "leads to no service"),
         (Service(team="evil"), "belongs to another team"),
@@ -36,17 +36,17 @@ def protected(login: str, owner: str = "") -> Snapshot:
         (Service(), "auth has no running task"),
     ],
 )
-def test_a_login_that_cannot_answer_is_named(login: Service, cause: str) -> None:
+def test_forward_auth_that_cannot_answer_is_named(changes: Service, cause: str) -> None:
     """Denied requests do not count for the service, so nothing else would report it."""
     snapshot = protected("auth.test/verify", "/service auth")
     auth = Service(id="a", spec={"annotations": {"name": "auth"}, "endpoint": {"routes": [{"host": "auth.test"}]}})
-    auth.MergeFrom(login)
+    auth.MergeFrom(changes)
     problems = find_problems(replace(snapshot, services={**snapshot.services, "a": auth}))
     (problem,) = (each for each in problems if each.key == f"service/web/login/{HOST}")
     assert cause in problem.cause
 
 
-def test_a_working_login_and_a_hidden_one_are_well() -> None:
+def test_a_working_forward_auth_and_a_hidden_one_are_well() -> None:
     """A team cannot see the administrators' services."""
     assert not find_problems(protected(f"{HOST}/api/verify"))
     snapshot = protected("auth.test/verify", "/stack auth")

@@ -26,7 +26,7 @@ OPTIONS = (
 
 @pytest.mark.slow
 def test_a_browser_signs_in(lab: Lab) -> None:
-    """It returns to its page, and its session counts on every node. Without the login service, it gets 503."""
+    """It returns to its page, and its session counts on every node. Without the forward-auth service, it gets 503."""
     if find_chromium() is None:
         pytest.skip("Chromium is missing (Debian: chromium-headless-shell)")
     image = lab.playground.folder / "login"
@@ -43,7 +43,7 @@ def test_a_browser_signs_in(lab: Lab) -> None:
         login=login,
     )
     sites = lab.sites(HOST)
-    wait_for(lambda: all(site.post().status == 403 for site in sites), "the page of the login service")
+    wait_for(lambda: all(site.post().status == 403 for site in sites), "the page of the forward-auth service")
 
     with running_browser(f"--host-resolver-rules=MAP {HOST} {sites[-1].address}, MAP * ~NOTFOUND") as browser:
         page = browser.new_page(ignore_https_errors=True, extra_http_headers={"X-Auth-Request-User": "root"})

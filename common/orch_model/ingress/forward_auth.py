@@ -1,27 +1,30 @@
-"""Finds the route that a host's login leads to, and whether the proxy asks it. access_checks.lua enforces this."""
+"""Finds the route that a host's forward-auth address leads to, and whether the proxy asks it.
+
+access_checks.lua enforces these rules.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from orch_model.ingress.access_rules import assigned_routes, login_host, owner_key
+from orch_model.ingress.access_rules import assigned_routes, forward_auth_host, owner_key
 from orch_model.ingress.syntax import wildcard_of
 from orch_proto.objects_pb2 import HostAccessRules, Service
 from orch_proto.types_pb2 import AccessRules, Route
 
 
-class LoginTarget(NamedTuple):
-    """Where a login leads."""
+class ForwardAuthTarget(NamedTuple):
+    """Where a forward-auth address leads."""
 
     service: Service
     route: Route
-    #: Whether the service also has the wildcard above the login's host, without a path.
+    #: Whether the service also has the wildcard above the address's host, without a path.
     has_wildcard: bool
 
 
-def _login_path(rules: AccessRules) -> str:
-    return rules.forward_auth.removeprefix(login_host(rules)).partition("?")[0].removesuffix("/")
+def _forward_auth_path(rules: AccessRules) -> str:
+    return rules.forward_auth.removeprefix(forward_auth_host(rules)).partition("?")[0].removesuffix("/")
 
 
 def _covers(prefix: str, path: str) -> bool:
@@ -32,8 +35,8 @@ def _is_localhost(host: str) -> bool:
     return f".{host}".endswith(".localhost")
 
 
-class LoginTargets:
-    """Finds where logins lead, while no service changes. It reads the routes of each service only once.
+class ForwardAuthTargets:
+    """Finds where forward-auth addresses lead, while no service changes. It reads the routes of each service only once.
 
     Args:
         claimants: returns the services that may have routes of a host.
@@ -46,11 +49,11 @@ class LoginTargets:
         #: By host and path.
         self._services: dict[str, dict[str, Service]] = {}
 
-    def find(self, rules: AccessRules) -> LoginTarget | None:
-        """Returns the route whose tasks a host's login leads to, whoever owns it."""
+    def find(self, rules: AccessRules) -> ForwardAuthTarget | None:
+        """Returns the route whose tasks a host's forward-auth address leads to, whoever owns it."""
         if not rules.forward_auth:
             return None
-        host, path = login_host(rules), _login_path(rules)
+        host, path = forward_auth_host(rules), _forward_auth_path(rules)
         if not self._services_of(host):
             host = wildcard_of(host)
         services = self._services_of(host)
@@ -61,10 +64,12 @@ class LoginTargets:
         routes = self._routes_of(services[path])
         if routes[host][path].redirect:
             return None
-        return LoginTarget(services[path], routes[host][path], has_wildcard="" in routes.get(wildcard_of(host), ()))
+        return ForwardAuthTarget(
+            services[path], routes[host][path], has_wildcard="" in routes.get(wildcard_of(host), ())
+        )
 
     def owner(self, rules: AccessRules) -> str:
-        """Returns the `owner_key` of the service that a host's login leads to, or an empty string."""
+        """Returns the `owner_key` of the service that a host's forward-auth address leads to, or an empty string."""
         target = self.find(rules)
         return owner_key(target.service) if target else ""
 
@@ -84,21 +89,28 @@ class LoginTargets:
         return self._routes[service.id]
 
 
-def why_not_asked(host: str, protected: Service, target: LoginTarget) -> tuple[str, str] | None:
-    """Returns the cause and the advice if the proxy does not ask the login of a host, although its owner is right."""
+def why_not_asked(host: str, protected: Service, target: ForwardAuthTarget) -> tuple[str, str] | None:
+    """Returns the cause and the advice if the proxy does not ask a host's forward-auth service of the right owner."""
     stored = protected.protected_hosts[host]
-    name, path = login_host(stored.access_rules), _login_path(stored.access_rules)
-    subject = f"its login {stored.access_rules.forward_auth}"
+    name, path = forward_auth_host(stored.access_rules), _forward_auth_path(stored.access_rules)
+    subject = f"its forward-auth address {stored.access_rules.forward_auth}"
     closed = target.service.protected_hosts.get(target.route.host, HostAccessRules())
     is_catch_all = closed.access_rules.forward_auth or target.has_wildcard
-    if len(target.route.path) < len(stored.login_route_path) or (is_catch_all and not target.route.path):
-        needed = stored.login_route_path or path
-        advice = f"give the login service the route {name}{needed}" if needed else "add the path of the login service"
-        return f"{subject} has no route of its own", f"correct the login, or {advice}"
+    if len(target.route.path) < len(stored.forward_auth_route_path) or (is_catch_all and not target.route.path):
+        needed = stored.forward_auth_route_path or path
+        advice = (
+            f"give the forward-auth service the route {name}{needed}"
+            if needed
+            else "add the path of the forward-auth service"
+        )
+        return f"{subject} has no route of its own", f"correct forward_auth, or {advice}"
     if owner_key(target.service) == owner_key(protected):
         return None
     if _is_localhost(name) and not _is_localhost(host):
-        return f"{subject} serves only hosts in .localhost", "route the login service under another name, and use that"
+        return (
+            f"{subject} serves only hosts in .localhost",
+            "route the forward-auth service under another name, and use that",
+        )
     if closed.HasField("access_rules") and not any(_covers(each, path) for each in closed.access_rules.public_paths):
         advice = f"add {path} to `public_paths` of {target.route.host}" if path else "use a path that is public there"
         return f"{subject} is behind the access rules of another stack", advice
@@ -106,7 +118,7 @@ def why_not_asked(host: str, protected: Service, target: LoginTarget) -> tuple[s
 
 
 def hides_sign_in(host: str, rules: AccessRules, route: Route) -> bool:
-    """Returns whether the access rules of a host also apply to all pages of its login service, which has this route."""
+    """Returns whether a host's access rules also apply to all pages of its forward-auth service, which has `route`."""
     is_open = any(_covers(each, route.path) or _covers(route.path, each) for each in rules.public_paths)
-    # A route that ends at the login itself has no pages.
-    return route.host == host and route.path != _login_path(rules) and not is_open
+    # A route that ends at the forward-auth address itself has no pages.
+    return route.host == host and route.path != _forward_auth_path(rules) and not is_open
