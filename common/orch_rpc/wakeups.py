@@ -1,8 +1,9 @@
 """Keeps gRPC's I/O going while the event loop is busy.
 
 The thread that does all of gRPC's I/O writes one byte to a socket for each completed operation, but the event loop
-reads only one byte in each turn. The socket holds about 280 such writes. When it is full, that thread blocks until the
-loop has gone through some 200 turns, and no message arrives meanwhile, not even Raft's. Decision 77 has the figures.
+reads only one byte in each iteration. The socket holds about 280 such writes. When it is full, that thread blocks until
+the loop has gone through some 200 iterations, and no message arrives meanwhile, not even Raft's. Decision 77 has the
+figures.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class NetworkRequests:
 
     async def wait_for_scheduled(self) -> None:
         """Waits until all scheduled requests have been sent."""
-        while self._scheduled:  # noqa: ASYNC110 -- they are sent in the next turn of the loop
+        while self._scheduled:  # noqa: ASYNC110 -- they are sent in the next iteration of the loop
             await asyncio.sleep(0)
 
     async def send_about(self, concerned_id: str, operation: str, **fields: object) -> None:

@@ -33,7 +33,7 @@ def _open_socket(namespace: str | None, family: int) -> socket.socket:
 
 
 async def _connect(connection: socket.socket, address: str, port: int) -> None:
-    """Connects. A local handshake usually ends within the first call, which saves a turn of the event loop."""
+    """Connects. A local handshake usually ends within the first call, which saves an iteration of the event loop."""
     while (result := connection.connect_ex((address, port))) in (errno.EINPROGRESS, errno.EALREADY):
         if result == errno.EALREADY:  # the server's backlog is full, and the kernel retries after a second
             await asyncio.sleep(_RETRY_S)

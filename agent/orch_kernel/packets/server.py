@@ -1,7 +1,7 @@
 """A server for the format of `wire`, on the epoll loop.
 
-The process has a single thread, so no client may make it wait. It reads one request per connection in each turn of the
-loop, and disconnects a client that leaves too many messages unread.
+The process has a single thread, so no client may make it wait. It reads one request per connection in each iteration of
+the loop, and disconnects a client that leaves too many messages unread.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.shares import Asker, FairShares
 from orch_network.dns.upstream import Outcome, Upstream, UpstreamServers
 
-#: Once a stack has had this many datagrams read in a turn of the loop, each of its other tasks gets only one.
+#: Once a stack has had this many datagrams read in an iteration of the loop, each of its other tasks gets only one.
 _UDP_BURST = 32
 _QUERY_BYTES = 65_535
 #: The largest query over TCP.
@@ -83,7 +83,7 @@ class DnsServer:
         self._rotation = 0
         self._buffer = bytearray(_QUERY_BYTES)
         self._view = memoryview(self._buffer)
-        self._reads_in_turn: Counter[str] = Counter()
+        self._reads_in_iteration: Counter[str] = Counter()
         self.tcp_connections = FairShares(limits.DNS_MAX_TCP, limits.DNS_MAX_TCP_PER_TASK)
 
     def serve(self, view: DnsView, sockets: ResolverSockets) -> None:
@@ -113,10 +113,10 @@ class DnsServer:
     def _on_udp(self, served: _TaskState) -> None:
         udp = served.sockets.udp
         stack_id = served.view.stack_id
-        if not self._reads_in_turn:
-            self._loop.soon(self._reads_in_turn.clear)
-        for _ in range(max(1, _UDP_BURST - self._reads_in_turn[stack_id])):
-            self._reads_in_turn[stack_id] += 1
+        if not self._reads_in_iteration:
+            self._loop.soon(self._reads_in_iteration.clear)
+        for _ in range(max(1, _UDP_BURST - self._reads_in_iteration[stack_id])):
+            self._reads_in_iteration[stack_id] += 1
             try:
                 size, client = udp.recvfrom_into(self._buffer)
             except BlockingIOError:

@@ -39,7 +39,7 @@ MAX_CONNECTIONS: Final = 16_384
 #: Two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6
 _RESERVED_FDS: Final = 256
-_ACCEPTS_PER_TURN: Final = 64
+_ACCEPTS_PER_ITERATION: Final = 64
 _BACKLOG: Final = 4096
 _RETRY_S: Final = 2.0
 
@@ -161,7 +161,7 @@ class Proxy:
 
     # ---- connections -----------------------------------------------------------------------------------------------
     def _accept(self, listener: Listener) -> None:
-        for _ in range(_ACCEPTS_PER_TURN):
+        for _ in range(_ACCEPTS_PER_ITERATION):
             if len(self._connections) >= self._limit:
                 self._pause()
                 return

@@ -28,7 +28,7 @@ from orch_support.clock import now_unix_ms
 
 #: The number of log batches buffered for a slow client. A compromised node can make each as large as a message.
 _QUEUE_BATCHES: Final = 4
-_LINES_PER_TURN: Final = 4000
+_LINES_PER_ITERATION: Final = 4000
 #: How many of the nodes that have none of the tasks are asked at once.
 _OTHER_NODES: Final = 64
 #: The shortest time between two checks for new tasks, or for a node, while following logs.
@@ -203,10 +203,10 @@ class LogStream:
             self._summaries.add(source.node, batch.summary)
             await self._queue.put((source.node.id, []))
         has_lines = False
-        for start in range(0, len(batch.lines), _LINES_PER_TURN):
+        for start in range(0, len(batch.lines), _LINES_PER_ITERATION):
             await asyncio.sleep(0)
             lines = []
-            for line in self._checked(source, batch.lines[start : start + _LINES_PER_TURN]):
+            for line in self._checked(source, batch.lines[start : start + _LINES_PER_ITERATION]):
                 if line.expired_until_unix_ms:
                     self._summaries.add_expiry(line.service_name, min(line.expired_until_unix_ms, now_unix_ms()))
                     await self._queue.put((source.node.id, []))

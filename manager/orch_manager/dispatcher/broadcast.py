@@ -12,7 +12,7 @@ from orch_proto import defaults
 from orch_support.cancellation import TaskGroup
 from orch_support.waiting import wait_for_event
 
-#: The sessions that are woken in one turn of the event loop, and the most that build or write a message at a time.
+#: The sessions that are woken in one iteration of the event loop, and the most that build or write a message at a time.
 WAVE_SESSIONS: Final = 16
 _SENDING_SESSIONS: Final = 48
 #: If no session finishes for this long, their nodes are not reading, and they no longer count.

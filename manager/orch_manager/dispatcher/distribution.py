@@ -12,15 +12,15 @@ from orch_manager.dispatcher.broadcast import WAVE_SESSIONS, Broadcaster
 from orch_manager.dispatcher.connection_draining import DrainTracker
 from orch_manager.dispatcher.endpoints import changes_endpoints, gets_traffic
 from orch_manager.dispatcher.feed import EVERYONE, Feed
+from orch_manager.dispatcher.iteration_limit import IterationLimit
 from orch_manager.dispatcher.routes import takes_requests
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.topics import Topic
-from orch_manager.dispatcher.turns import TurnQuota
 from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
+from orch_manager.store.watch import EVENTS_PER_ITERATION, Resync, Watch
 from orch_model.ingress.routes_and_ports import pending_ports
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.dispatcher_pb2 import ManagerMessage
@@ -40,8 +40,8 @@ from orch_proto.types_pb2 import EndpointMode
 from orch_rpc.rate_limit import RateLimit
 from orch_support.cancellation import TaskGroup
 
-#: How many assignment sets with tasks are built in one turn of the event loop.
-_SETS_PER_TURN: Final = 8
+#: How many assignment sets with tasks are built in one iteration of the event loop.
+_SETS_PER_ITERATION: Final = 8
 _WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login)
 
 
@@ -64,7 +64,7 @@ class Distributor:
         self.feed = Feed(store, tolerate)
         self.drains = DrainTracker(clock.monotonic_s)
         self.broadcaster = Broadcaster(sessions)
-        self._building = TurnQuota(_SETS_PER_TURN)
+        self._building = IterationLimit(_SETS_PER_ITERATION)
         self._watch: Watch | None = None
         #: The nodes that the current batch of events has orders for.
         self._concerned: set[str] = set()
@@ -104,7 +104,7 @@ class Distributor:
 
     async def _follow(self, watch: Watch) -> None:
         async for event in watch:
-            self._observe_all([event, *watch.drain(EVENTS_PER_TURN)])
+            self._observe_all([event, *watch.drain(EVENTS_PER_ITERATION)])
             if watch.queued:
                 await asyncio.sleep(0)
 
@@ -196,7 +196,7 @@ class Distributor:
         """Publishes everything that has been committed."""
         while True:
             if self._watch is not None and self._watch.queued:
-                self._observe_all(self._watch.drain(EVENTS_PER_TURN))
+                self._observe_all(self._watch.drain(EVENTS_PER_ITERATION))
             await self.feed.catch_up()
             if self._watch is None or not self._watch.queued:
                 self.feed.published_index = self.store.index

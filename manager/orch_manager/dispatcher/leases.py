@@ -32,7 +32,7 @@ from orch_support.waiting import wait_until
 
 _log = loggers.get("leases")
 _RETRY_S: Final = 0.5
-_COPIES_PER_TURN: Final = 50
+_COPIES_PER_ITERATION: Final = 50
 
 
 def has_failover(reader: StoreReader, copy: VolumeCopy) -> bool:
@@ -103,7 +103,7 @@ class Leases:
         for number, copy in enumerate(filter(is_usable, self._store.find(VolumeCopy, node_id=node_id)), start=1):
             if has_failover(self._store, copy):
                 volumes.add(copy.volume)
-            if number % _COPIES_PER_TURN == 0:
+            if number % _COPIES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         return volumes
 

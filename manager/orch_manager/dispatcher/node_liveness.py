@@ -29,7 +29,7 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
+from orch_manager.store.watch import EVENTS_PER_ITERATION, Resync, Watch
 from orch_model.compatibility import OLDEST_AGENT_PROTOCOL_VERSION, OLDEST_AGENT_RELEASE, is_newer
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage
@@ -131,7 +131,7 @@ class SessionRegistry:
 
     async def _follow(self, watch: Watch) -> None:
         async for first in watch:
-            for event in [first, *watch.drain(EVENTS_PER_TURN)]:
+            for event in [first, *watch.drain(EVENTS_PER_ITERATION)]:
                 if isinstance(event, Resync):
                     self._resync()
                 elif changed := event.new or event.old:

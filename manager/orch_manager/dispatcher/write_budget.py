@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.clock import Clock
+from orch_manager.dispatcher.iteration_limit import IterationLimit
 from orch_manager.dispatcher.task_statuses import drop_reason
-from orch_manager.dispatcher.turns import TurnQuota
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
@@ -23,7 +23,7 @@ from orch_rpc.rate_limit import RateLimit
 _WRITE_BYTES: Final = 16 * 1024
 #: A description costs more: it wakes the scheduler, is logged, and can concern every other node.
 _DESCRIPTION_BYTES: Final = 16 * _WRITE_BYTES
-_REPORTS_PER_TURN: Final = 16
+_REPORTS_PER_ITERATION: Final = 16
 
 
 class WriteBudget:
@@ -31,7 +31,7 @@ class WriteBudget:
 
     def __init__(self, store: Store, clock: Clock) -> None:
         #: Shared by the status reports of all nodes.
-        self.turns = TurnQuota(_REPORTS_PER_TURN)
+        self.report_limit = IterationLimit(_REPORTS_PER_ITERATION)
         self._store = store
         self._clock = clock
         self._rate = RateLimit(defaults.NODE_WRITE_BYTES_PER_SECOND, defaults.NODE_WRITE_BURST_BYTES)

@@ -26,7 +26,7 @@ class Resync:
 
 
 #: One entry can change thousands of objects. A watcher lets other tasks run after this many.
-EVENTS_PER_TURN = 100
+EVENTS_PER_ITERATION = 100
 
 
 class Watch(AsyncIterator[Event | Resync]):
@@ -66,7 +66,7 @@ class Watch(AsyncIterator[Event | Resync]):
         self._feed.watches.discard(self)
 
     async def __anext__(self) -> Event | Resync:
-        if self._queue and len(self._queue) % EVENTS_PER_TURN == 0:
+        if self._queue and len(self._queue) % EVENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)
         while not self._queue:
             if self._closed:

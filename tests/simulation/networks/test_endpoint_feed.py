@@ -157,7 +157,7 @@ def check(harness: Harness, node: Reader) -> None:
     is_cramped=st.booleans(),
 )
 def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], *, is_cramped: bool) -> None:
-    """Also with logs, batches and turns so small that they overflow. Unused topics are freed."""
+    """Also with logs, batches and iterations so small that they overflow. Unused topics are freed."""
 
     async def scenario() -> None:
         secret, web = network("secret"), service("web0", "a")
@@ -192,7 +192,7 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
         if is_cramped:
             patch.setattr(topics, "_SHORTEST_LOG_BYTES", 0)
             patch.setattr(topics, "by_size", partial(by_size, limit_bytes=100))
-            patch.setattr(feed, "_TASKS_PER_TURN", 1)
+            patch.setattr(feed, "_TASKS_PER_ITERATION", 1)
         run(scenario())
 
 

@@ -1,4 +1,4 @@
-"""An event loop in virtual time that measures, in CPU time, how long it is kept from its next turn."""
+"""An event loop in virtual time that measures, in CPU time, how long it is kept from its next iteration."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ _SAMPLE_S = 0.002
 
 
 class MeteredLoop(VirtualTimeLoop):
-    """Records the longest turn of the loop, and the longest time that a thread holds the GIL."""
+    """Records the longest iteration of the loop, and the longest time that a thread holds the GIL."""
 
     def __init__(self) -> None:
         super().__init__()
         self.longest_stall_s = 0.0
-        #: The CPU time of the loop's thread at the start of this turn, plus what does not count.
-        self.turn_started_s = time.thread_time()
+        #: The CPU time of the loop's thread at the start of this iteration, plus what does not count.
+        self.iteration_started_s = time.thread_time()
         self._thread = ThreadPoolExecutor(1)
         self._thread_clock = self._thread.submit(lambda: time.pthread_getcpuclockid(threading.get_ident())).result()
 
     def _run_once(self) -> None:
-        self.turn_started_s = time.thread_time()
+        self.iteration_started_s = time.thread_time()
         super()._run_once()  # type: ignore[misc]
-        self.longest_stall_s = max(self.longest_stall_s, time.thread_time() - self.turn_started_s)
+        self.longest_stall_s = max(self.longest_stall_s, time.thread_time() - self.iteration_started_s)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Runs a function in a thread, and waits for it to keep the order of events the same in every run."""
@@ -43,16 +43,17 @@ class MeteredLoop(VirtualTimeLoop):
                 is_done = done.wait(_SAMPLE_S)
                 now_s = time.clock_gettime(self._thread_clock)
                 self.longest_stall_s, before_s = max(self.longest_stall_s, now_s - before_s), now_s
-        # As on a real loop, the result arrives in a later turn. Otherwise a series of calls would count as one stall.
+        # As on a real loop, the result arrives in a later iteration. Otherwise a series of calls would count as one
+        # stall.
         return asyncio.wrap_future(running, loop=self)
 
 
 @contextmanager
 def not_counted() -> Iterator[None]:
-    """Excludes the fuzzer's own work from the current turn."""
+    """Excludes the fuzzer's own work from the current iteration."""
     loop: Any = asyncio.get_running_loop()
-    used_s = time.thread_time() - loop.turn_started_s
+    used_s = time.thread_time() - loop.iteration_started_s
     try:
         yield
     finally:
-        loop.turn_started_s = time.thread_time() - used_s
+        loop.iteration_started_s = time.thread_time() - used_s

@@ -13,7 +13,7 @@ from types import FrameType
 def lines_run(package: str = "orch") -> Iterator[Counter[str]]:
     """Counts the lines that this thread runs in modules whose name starts with `package`, by function.
 
-    Every turn of a loop or comprehension counts, so any scan shows. Virtual time runs all work in one thread.
+    Every iteration of a loop or comprehension counts, so any scan shows. Virtual time runs all work in one thread.
     """
     counts: Counter[str] = Counter()
 

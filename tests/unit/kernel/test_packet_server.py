@@ -35,13 +35,13 @@ class Echo(PacketServer):
     def on_too_many_connections(self) -> None:
         self.refusals += 1
 
-    def turn(self) -> None:
+    def iterate(self) -> None:
         self.loop.soon(self.loop.stop)
         self.loop.run()
 
     def exchange(self, packet: bytes) -> bytes:
         self.client.send(packet)
-        self.turn()
+        self.iterate()
         return self.client.recv(2000)
 
 
@@ -57,7 +57,7 @@ def server(tmp_path: Path) -> Iterator[Echo]:
         loop = stack.enter_context(closing(Loop(lambda error: pytest.fail(repr(error)))))
         echo = stack.enter_context(closing(Echo(loop, listen_at(str(tmp_path / "s")))))
         echo.client = stack.enter_context(connect(tmp_path))
-        echo.turn()
+        echo.iterate()
         yield echo
 
 
@@ -75,7 +75,7 @@ def test_a_slow_client_gets_everything_in_order_up_to_the_limit(server: Echo) ->
     for number in range(100):
         connection.send({"event": number})
     for number in range(100):
-        server.turn()
+        server.iterate()
         assert json.loads(server.client.recv(100)) == {"event": number}
     for number in range(200):
         connection.send({"event": number})
@@ -86,5 +86,5 @@ def test_connections_are_limited(server: Echo, tmp_path: Path) -> None:
     """Only the owner may connect, and a connection above the limit is closed."""
     assert (tmp_path / "s").stat().st_mode & 0o777 == 0o600
     with connect(tmp_path) as second:
-        server.turn()
+        server.iterate()
         assert (second.recv(1), server.refusals) == (b"", 1)

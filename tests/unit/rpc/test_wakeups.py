@@ -28,8 +28,8 @@ def unread_bytes(source: socket.socket) -> int:
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 @in_child
-def test_one_turn_reads_all_wakeups(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    """Calls fail while the loop is blocked. Without merging, each would take a turn of its own.
+def test_one_iteration_reads_all_wakeups(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+    """Calls fail while the loop is blocked. Without merging, each would take an iteration of its own.
 
     Like a daemon, the test needs a process that has had no other event loop. gRPC's reader fails on an operation that
     an earlier test's closed loop has left behind, and the calls that are queued after it would then never complete.

@@ -1,4 +1,4 @@
-"""A cancelled task ends, at whichever turn of the event loop something fails beside it."""
+"""A cancelled task ends, at whichever iteration of the event loop something fails beside it."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from orch_proto.types_pb2 import TASK_STATE_STARTING
 from orch_rpc.errors import Unavailable, rpc_errors
 from orch_support.cancellation import CancellationGuard, TaskGroup
 from support.agent.worker_harness import ScriptedNode, assigned, cancel_controllers, make_node, make_task
+from support.loop_iterations import iterations_that_lose_a_cancellation, pass_iterations
 from support.simulation.virtual_time import run
-from support.turns import pass_turns, turns_that_lose_a_cancellation
 
 
 def broken_stream() -> grpc.aio.AioRpcError:
@@ -36,13 +36,13 @@ def broken_stream() -> grpc.aio.AioRpcError:
 
 
 async def fail_soon() -> None:
-    await pass_turns(3)
+    await pass_iterations(3)
     raise broken_stream()
 
 
 async def fail_even_if_cancelled() -> None:
     try:
-        await pass_turns(3)
+        await pass_iterations(3)
     finally:
         raise broken_stream()
 
@@ -51,7 +51,7 @@ async def stop_slowly() -> None:
     try:
         await asyncio.Event().wait()
     finally:
-        await pass_turns(3)
+        await pass_iterations(3)
 
 
 async def fail_to_clean_up(*_arguments: object) -> None:
@@ -104,10 +104,10 @@ def test_a_loop_around_a_task_group_ends(attempt: Callable[[], Awaitable[None]])
                     await attempt()
                 await asyncio.sleep(1)
         finally:
-            await pass_turns(2)
+            await pass_iterations(2)
             open_loops -= 1
 
-    assert run(turns_that_lose_a_cancellation(retry)) == []
+    assert run(iterations_that_lose_a_cancellation(retry)) == []
     assert open_loops == 0
 
 
@@ -147,7 +147,7 @@ def test_a_loop_ends_if_an_error_replaces_its_cancellation(boundary: Callable[[]
                 await fail_even_if_cancelled()
             await asyncio.sleep(1)
 
-    assert run(turns_that_lose_a_cancellation(retry)) == []
+    assert run(iterations_that_lose_a_cancellation(retry)) == []
 
 
 def test_the_clean_up_of_a_cancelled_task_sees_its_errors() -> None:
@@ -160,7 +160,7 @@ def test_the_clean_up_of_a_cancelled_task_sees_its_errors() -> None:
 
     async def scenario() -> None:
         task = asyncio.create_task(clean_up())
-        await pass_turns(1)
+        await pass_iterations(1)
         task.cancel()
         await task
 
@@ -169,7 +169,7 @@ def test_the_clean_up_of_a_cancelled_task_sees_its_errors() -> None:
 
 
 class BreakingStream:
-    """A session's stream that breaks after some messages. A real one cannot be made to break at a chosen turn."""
+    """A session's stream that breaks after some messages. A real one cannot be made to break at a chosen iteration."""
 
     def __init__(self, *messages: ManagerMessage) -> None:
         self._messages = list(messages)
@@ -202,14 +202,18 @@ def test_a_cancelled_session_does_not_reconnect(messages: list[ManagerMessage]) 
         )
         await client.run()
 
-    assert run(turns_that_lose_a_cancellation(keep_sessions)) == []
+    assert run(iterations_that_lose_a_cancellation(keep_sessions)) == []
 
 
 def test_a_cancelled_call_sends_no_answer() -> None:
     """Its session has ended, and would wait for an answer that nobody reads."""
     node = Mock(_answer=fail_to_clean_up, _serve_call=fail_to_clean_up, _image_slot=nullcontext)
-    lost_by_calls = run(turns_that_lose_a_cancellation(lambda: NodeCallHandler.handle(node, NodeCall(task_stats={}))))
-    lost_by_relays = run(turns_that_lose_a_cancellation(lambda: RelayServer.respond(node, RelayCall(), AsyncMock())))
+    lost_by_calls = run(
+        iterations_that_lose_a_cancellation(lambda: NodeCallHandler.handle(node, NodeCall(task_stats={})))
+    )
+    lost_by_relays = run(
+        iterations_that_lose_a_cancellation(lambda: RelayServer.respond(node, RelayCall(), AsyncMock()))
+    )
     assert (lost_by_calls, lost_by_relays) == ([], [])
 
 
@@ -247,7 +251,7 @@ def test_a_cancelled_task_kills_a_child_that_ignores_sigterm(monkeypatch: pytest
                 await processes.stop_process(child)
 
         owner = asyncio.create_task(own_child())
-        await pass_turns(1)
+        await pass_iterations(1)
         owner.cancel()
         await asyncio.wait([owner])
         await child.communicate()

@@ -34,8 +34,8 @@ _MESSAGE_BYTES_MAX: Final = 1 << 20
 _CALL_WINDOW_BYTES: Final = 512 * 1024
 #: A call that nobody reads must not hold up the others.
 _CONNECTION_WINDOW_BYTES: Final = 1 << 30
-#: How much is parsed in one turn of the event loop. It may consist of thousands of empty frames.
-_TURN_BYTES: Final = 32 * 1024
+#: How much is parsed in one iteration of the event loop. It may consist of thousands of empty frames.
+_BYTES_PER_ITERATION: Final = 32 * 1024
 _FRAME_HEADER_BYTES: Final = 9
 _FRAME_BYTES_MAX: Final = 16 * 1024
 _SETTINGS: Final = 4
@@ -158,8 +158,8 @@ class Channel:
         with suppress(ProtocolError):
             while data := await self._tunnel.read():
                 limits.check(data)
-                for start in range(0, len(data), _TURN_BYTES):
-                    for event in self.connection.receive_data(data[start : start + _TURN_BYTES]):
+                for start in range(0, len(data), _BYTES_PER_ITERATION):
+                    for event in self.connection.receive_data(data[start : start + _BYTES_PER_ITERATION]):
                         self._dispatch(event)
                     self.has_output.set()
                     await asyncio.sleep(0)

@@ -18,7 +18,7 @@ from orch_model.images.registries import DEFAULT_REGISTRY
 from orch_proto import buildkit_pb2 as buildkit
 from orch_proto.node_pb2 import RegistryLogin
 
-#: Each is a header, and all are encoded in one turn of the event loop.
+#: Each is a header, and all are encoded in one iteration of the event loop.
 _PATTERNS_MAX: Final = 10_000
 _ABSENT: Final = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED)
 

@@ -102,14 +102,14 @@ def test_an_outdated_session_is_replaced(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("turns", range(6))
-def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, turns: int) -> None:
+@pytest.mark.parametrize("iterations", range(6))
+def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, iterations: int) -> None:
     """A manager leaves right after its demotion. The leader must learn of it, or `orch node rm` is refused."""
 
     async def scenario() -> None:
         async with session(tmp_path) as (leader, client):
             client.replace_after(0)
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             worker, network = Mock(controllers={}, is_offline=False), Mock(is_forwarding=False)
             ingress = AsyncMock(close_ports=Mock(), announce_closing=AsyncMock(return_value=0))

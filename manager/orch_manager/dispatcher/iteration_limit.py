@@ -1,12 +1,12 @@
-"""Spreads work that many sessions start at the same moment over several turns of the event loop."""
+"""Spreads work that many sessions start at the same moment over several iterations of the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 
 
-class TurnQuota:
-    """Admits `limit` tasks at a time, in order. A place becomes free only in the turn after its task has left."""
+class IterationLimit:
+    """Admits `limit` tasks at a time, in order. A place becomes free only in the iteration after its task has left."""
 
     def __init__(self, limit: int) -> None:
         self._places = asyncio.Semaphore(limit)
