@@ -1,4 +1,4 @@
-"""Shares a limited number of slots so that no client can take them all."""
+"""Shares a limited number of permits so that no client can take them all."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 
-class FairSlots:
-    """Counts the slots that each client holds.
+class FairPermits:
+    """Counts the permits that each client holds.
 
-    The empty name stands for administrators and the cluster itself, and a quarter of the slots is reserved for it.
+    The empty name stands for administrators and the cluster itself, and a quarter of the permits is reserved for it.
     Any other client gets half of what the others leave of the rest.
     """
 
@@ -20,7 +20,7 @@ class FairSlots:
 
     @contextmanager
     def hold(self, client: str, refusal: Exception) -> Iterator[None]:
-        """Holds one slot, or raises `refusal` if the client may not have another."""
+        """Holds one permit, or raises `refusal` if the client may not have another."""
         must_stay_free = self.limit // 4 + self._held[client] if client else 0
         if self.limit - self._held.total() <= must_stay_free:
             raise refusal

@@ -78,8 +78,8 @@ class FileCalls:
             layer=await asyncio.to_thread(self._layer_limit, root.task),
         )
         # Each copy measures the free room once, and nothing watches the layer of a stopped container.
-        turn = _copy_turn(root) if request.layer and is_standalone(root.task) else nullcontext()
-        async with turn, self._context.freezes.thawed(root.task):
+        copy_lock = _copy_locked(root) if request.layer and is_standalone(root.task) else nullcontext()
+        async with copy_lock, self._context.freezes.thawed(root.task):
             await receive_archive(request, client)
 
     async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> Commit:
@@ -143,7 +143,7 @@ class FileCalls:
 
 
 @asynccontextmanager
-async def _copy_turn(root: ContainerRoot) -> AsyncIterator[None]:
+async def _copy_locked(root: ContainerRoot) -> AsyncIterator[None]:
     try:
         async with asyncio.timeout(defaults.STALLED_STREAM_MS / 1000):
             await root.copy_lock.acquire()

@@ -25,7 +25,7 @@ from orch_model.nodes import FILE_CALLS
 from orch_model.services.container_settings import signal_number
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
-from orch_support.fair_share import FairSlots
+from orch_support.fair_share import FairPermits
 
 #: The kinds of RelayCall that are served here.
 KINDS = frozenset({"exec", "processes", "pause", "kill", "attach", "port_forward", *FILE_CALLS})
@@ -56,8 +56,8 @@ class ContainerCalls:
         self._record_event = record_event
         self._runtime_socket = runtime_socket
         self._controllers = controllers
-        self._slots = FairSlots(MAX_CALLS)
-        self._connection_slots = FairSlots(MAX_FORWARDED_CONNECTIONS)
+        self._permits = FairPermits(MAX_CALLS)
+        self._connection_permits = FairPermits(MAX_FORWARDED_CONNECTIONS)
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call until it completes.
@@ -69,9 +69,9 @@ class ContainerCalls:
         kind = call.WhichOneof("call")
         assert kind is not None
         reason = "this node has too many open container calls; close some and try again"
-        slots = self._connection_slots if kind == "port_forward" else self._slots
+        permits = self._connection_permits if kind == "port_forward" else self._permits
         try:
-            with slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
+            with permits.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
                 if kind in FILE_CALLS:
                     await self._files.serve(kind, call, client)
                 else:

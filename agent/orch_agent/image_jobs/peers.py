@@ -63,7 +63,7 @@ class ImagePeers:
         self._in_progress: SingleFlight[None] = SingleFlight()
         #: Progress of the downloads under way, by image ID or digest.
         self.transfers: dict[str, calls.ImageTransfer] = {}
-        self._slots = asyncio.Semaphore(MAX_FETCHES)
+        self._permits = asyncio.Semaphore(MAX_FETCHES)
 
     async def fetch(self, reference: str, image_id: str) -> None:
         """Waits until the image is on this node. The download continues even if the caller is cancelled.
@@ -80,7 +80,7 @@ class ImagePeers:
     async def _fetch(self, reference: str, image_id: str) -> None:
         what = f"cannot fetch {reference} from another node"
         try:
-            async with self._slots, asyncio.timeout(FETCH_TIMEOUT_S):
+            async with self._permits, asyncio.timeout(FETCH_TIMEOUT_S):
                 with closed_channel_as_error():
                     await self._download_and_load(reference, image_id)
         except TimeoutError:

@@ -38,7 +38,7 @@ class ImagePulls:
         self._in_progress: SingleFlight[None] = SingleFlight()
         #: Progress of the downloads under way, by reference.
         self.transfers: dict[str, calls.ImageTransfer] = {}
-        self._slots = asyncio.Semaphore(MAX_PULLS)
+        self._permits = asyncio.Semaphore(MAX_PULLS)
 
     async def pull(self, reference: str, login: calls.RegistryLogin | None = None, platform: str = "") -> None:
         """Waits until the image is on this node.
@@ -56,7 +56,7 @@ class ImagePulls:
         started_s = asyncio.get_running_loop().time()
         log.info("image.pulling", image=reference)
         try:
-            async with self._slots, asyncio.timeout(PULL_TIMEOUT_S), self._workers.worker() as worker:
+            async with self._permits, asyncio.timeout(PULL_TIMEOUT_S), self._workers.worker() as worker:
                 async for output in worker.run(job):
                     if isinstance(output, Transferred):
                         self.transfers[reference] = output.to_proto()

@@ -30,7 +30,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard
-from orch_support.fair_share import FairSlots
+from orch_support.fair_share import FairPermits
 
 log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
@@ -59,7 +59,7 @@ class RelayServer:
         self._snapshots = snapshots
         self._backups = backups
         self._containers = containers
-        self._image_slots = FairSlots(defaults.IMAGE_JOBS)
+        self._image_permits = FairPermits(defaults.IMAGE_JOBS)
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
         """Opens a relay stream and serves the call on it. Errors are sent to the client."""
@@ -102,7 +102,7 @@ class RelayServer:
         if not call.client or not kind.startswith("image_"):
             return nullcontext()
         reason = "this node has too many open image transfers and builds; close some and try again"
-        return self._image_slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
+        return self._image_permits.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
     async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
         scope = ImageScope(call.team, tuple(call.reserved_images))

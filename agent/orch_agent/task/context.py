@@ -33,4 +33,4 @@ class TaskContext:
     open_layers: OpenLayers = field(default_factory=OpenLayers)
     freezes: FreezeGate = field(default_factory=FreezeGate)
     pods: PodLinks = field(default_factory=PodLinks)
-    device_turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -93,7 +93,7 @@ class TaskController:
         #: Every task has a link, even outside a pod, and its event also announces each change by the leader.
         self._task_or_pod_changed = self._pod.changed
         self._device_hooks = (
-            DeviceHooks(task.id, context.records.directory(task.id), context.device_turn)
+            DeviceHooks(task.id, context.records.directory(task.id), context.device_lock)
             if task.spec.container.device_requests
             else None
         )

@@ -24,17 +24,17 @@ class DeviceHooks:
     Args:
         task_id: the task's ID.
         bundle: its directory.
-        turn: shared by the node's tasks, so that none gets a device before the previous task's hooks have ended.
+        lock: shared by the node's tasks, so that none gets a device before the previous task's hooks have ended.
     """
 
-    def __init__(self, task_id: str, bundle: Path, turn: asyncio.Lock) -> None:
+    def __init__(self, task_id: str, bundle: Path, lock: asyncio.Lock) -> None:
         self._task_id = task_id
         self._config = bundle / "config.json"
-        self._turn = turn
+        self._lock = lock
 
     async def before_start(self, hooks: Mapping[str, list[Any]]) -> None:
         """Waits for the hooks of tasks that have ended, and saves this one's. Raises OSError."""
-        async with self._turn:
+        async with self._lock:
             if hooks:
                 self._config.write_text(json.dumps({"ociVersion": OCI_VERSION, "hooks": hooks}))
 
@@ -48,7 +48,7 @@ class DeviceHooks:
         if not (hooks := self._saved("poststop")):
             yield
             return
-        async with self._turn:
+        async with self._lock:
             yield
             await self._run(hooks, status="stopped")
             with suppress(OSError):

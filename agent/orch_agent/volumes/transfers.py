@@ -25,7 +25,7 @@ from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.backups_pb2 import BackupSource
 from orch_support.cancellation import first_error_group
-from orch_support.fair_share import FairSlots
+from orch_support.fair_share import FairPermits
 
 _EXIT_TIMEOUT_S: Final = 60.0
 _BackupReader = Callable[[BackupSource, Path, calls.ImageTransfer], Coroutine[None, None, calls.VolumeReport]]
@@ -74,7 +74,7 @@ class VolumeTransfers:
         self._volumes = volumes
         self._mounting_tasks = mounting_tasks
         self._read_backup = read_backup
-        self._slots = FairSlots(defaults.VOLUME_TRANSFERS)
+        self._permits = FairPermits(defaults.VOLUME_TRANSFERS)
         #: The writes that may still be committed, by their staging directories.
         self._writes: dict[Path, _Write] = {}
         self._discards: set[asyncio.Task[None]] = set()
@@ -82,20 +82,20 @@ class VolumeTransfers:
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
         async with answering(client, calls.RelayResult()) as inputs:
-            with self._slot(call):
+            with self._permit(call):
                 if call.HasField("volume_read"):
                     await self._read(call.volume_read, client, inputs)
                 else:
                     await self._write(call.volume_write, client, inputs, call.client)
 
-    def _slot(self, call: calls.RelayCall) -> AbstractContextManager[None]:
-        """Holds a slot. The leader fills a group's volumes one at a time, so they share the first one's slot."""
+    def _permit(self, call: calls.RelayCall) -> AbstractContextManager[None]:
+        """Holds a permit. The leader fills a group's volumes one at a time, so they share the first one's permit."""
         group_id = call.volume_write.group_id
         if group_id and any(write.group_id == group_id for write in list(self._writes.values())):
             return nullcontext()
         advice = "try again when one has ended, or ask an admin, who can move more volumes together"
         refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers", advice)
-        return self._slots.hold(call.client, refusal)
+        return self._permits.hold(call.client, refusal)
 
     async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: CallerFrames) -> None:
         await asyncio.to_thread(self._volumes.readable, call.name)  # which may mount the pool

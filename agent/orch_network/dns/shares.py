@@ -18,7 +18,7 @@ class Asker(NamedTuple):
 
 
 class FairShares:
-    """The places under one limit. Each is known by the function that ends its use, which must call `release`."""
+    """The permits under one limit. Each is known by the function that ends its use, which must call `release`."""
 
     def __init__(self, limit: int, limit_per_task: int) -> None:
         self.used = 0
@@ -26,11 +26,11 @@ class FairShares:
         self._limit_per_task = limit_per_task
         self._used_by_stack: Counter[str] = Counter()
         #: By stack and task, oldest first.
-        self._places: dict[str, dict[str, list[Callable[[], None]]]] = {}
+        self._permits: dict[str, dict[str, list[Callable[[], None]]]] = {}
 
     def make_room(self, asker: Asker) -> bool:
-        """Returns whether a task may take a place. That may end the oldest use of another task."""
-        own_tasks = self._places.get(asker.stack_id, {})
+        """Returns whether a task may take a permit. That may end the oldest use of another task."""
+        own_tasks = self._permits.get(asker.stack_id, {})
         own = len(own_tasks.get(asker.task_id, ()))
         if own >= self._limit_per_task:
             return False
@@ -38,32 +38,32 @@ class FairShares:
             return True
         stack_id, most = self._used_by_stack.most_common(1)[0]
         if _gives_way(most, self._used_by_stack[asker.stack_id]):
-            places = max(self._places[stack_id].values(), key=len)
+            permits = max(self._permits[stack_id].values(), key=len)
         else:
-            # The asker's stack has its share, so the place must come from one of its own tasks.
-            places = max(own_tasks.values(), key=len)
-            if not _gives_way(len(places), own):
+            # The asker's stack has its share, so the permit must come from one of its own tasks.
+            permits = max(own_tasks.values(), key=len)
+            if not _gives_way(len(permits), own):
                 return False
-        end_oldest = places[0]
+        end_oldest = permits[0]
         end_oldest()
         return True
 
     def take(self, asker: Asker, end: Callable[[], None]) -> None:
-        """Takes a place after `make_room`."""
+        """Takes a permit after `make_room`."""
         self.used += 1
         self._used_by_stack[asker.stack_id] += 1
-        self._places.setdefault(asker.stack_id, {}).setdefault(asker.task_id, []).append(end)
+        self._permits.setdefault(asker.stack_id, {}).setdefault(asker.task_id, []).append(end)
 
     def release(self, asker: Asker, end: Callable[[], None]) -> None:
-        """Frees a place."""
+        """Frees a permit."""
         self.used -= 1
         self._used_by_stack[asker.stack_id] -= 1
-        tasks = self._places[asker.stack_id]
+        tasks = self._permits[asker.stack_id]
         tasks[asker.task_id].remove(end)
         if not tasks[asker.task_id]:
             del tasks[asker.task_id]
         if not tasks:
-            del self._places[asker.stack_id], self._used_by_stack[asker.stack_id]
+            del self._permits[asker.stack_id], self._used_by_stack[asker.stack_id]
 
 
 def _gives_way(holder_count: int, asker_count: int) -> bool:

@@ -247,7 +247,7 @@ class Supervisor:
             if container.child is None:  # the commit failed, and the start was aborted
                 return
         if child.executing:
-            self._starts.release_slot(container)  # execve waits if another container holds a lease on the program
+            self._starts.release_permit(container)  # execve waits if another container holds a lease on the program
         if child.closed:
             self.loop.forget(child.channel.fileno())
             if child.failure is None and child.executing:
@@ -269,7 +269,7 @@ class Supervisor:
             self._settle(container, names.STATUS_CREATED)
 
     def _settle(self, container: Container, status: str) -> None:
-        self._starts.release_slot(container)
+        self._starts.release_permit(container)
         container.status = status
         waiting, container.on_settled = container.on_settled, []
         for callback in waiting:
@@ -277,7 +277,7 @@ class Supervisor:
 
     def _abort(self, container: Container, error: Exception) -> None:
         """Removes every trace of a container that did not start, and reports the error to waiting callers."""
-        self._starts.release_slot(container)
+        self._starts.release_permit(container)
         waiting, container.on_settled = container.on_settled, []
         child, container.child = container.child, None
         if child is not None:

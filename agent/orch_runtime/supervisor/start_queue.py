@@ -10,35 +10,35 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
 
 MAX_IN_FLIGHT = 6
-#: A start that takes longer waits for something, such as a file system that hangs. It continues without its slot.
-_SLOT_S = 2.0
+#: A start that takes longer waits for something, such as a file system that hangs. It continues without its permit.
+_PERMIT_S = 2.0
 
 
 class StartQueue:
-    """The containers that wait for a start slot, and those that hold one."""
+    """The containers that wait for a start permit, and those that hold one."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._queue: list[tuple[Container, Callable[[], None]]] = []
-        #: The containers that hold one of the MAX_IN_FLIGHT start slots, and the timers that take them away.
+        #: The containers that hold one of the MAX_IN_FLIGHT start permits, and the timers that take them away.
         self._starting: dict[Container, Timer] = {}
 
     def add(self, container: Container, create: Callable[[], None]) -> None:
-        """Calls `create` once the container has a slot, which may be at once."""
+        """Calls `create` once the container has a permit, which may be at once."""
         self._queue.append((container, create))
         self._start_queued()
 
     def _start_queued(self) -> None:
         while self._queue and len(self._starting) < MAX_IN_FLIGHT:
             container, create = self._queue.pop(0)
-            self._take_slot(container)
+            self._take_permit(container)
             create()
 
-    def _take_slot(self, container: Container) -> None:
-        self._starting[container] = self._loop.after(_SLOT_S, lambda: self.release_slot(container))
+    def _take_permit(self, container: Container) -> None:
+        self._starting[container] = self._loop.after(_PERMIT_S, lambda: self.release_permit(container))
 
-    def release_slot(self, container: Container) -> None:
-        """Passes a container's slot, if it still has one, to the next in the queue."""
+    def release_permit(self, container: Container) -> None:
+        """Passes a container's permit, if it still has one, to the next in the queue."""
         if container in self._starting:
             self._starting.pop(container).cancel()
         if self._queue:

@@ -88,14 +88,14 @@ class _Addition:
         self._tokens = tokens
         self._role = role
         self._availability = availability
-        self._slots = asyncio.Semaphore(_PARALLEL_HOSTS)
+        self._permits = asyncio.Semaphore(_PARALLEL_HOSTS)
         #: The destination that has claimed each host name.
         self._names: dict[str, str] = {}
 
     async def add(self, shell: RootShell) -> None:
         """Takes a host from whichever state it is in to a node that is ready."""
         try:
-            async with self._slots:
+            async with self._permits:
                 node, is_new = await self._join(shell)
             self._claim(shell, node.description.hostname)
             if decisions.may_record_destination(node, adds_managers=self._role == "manager"):

@@ -56,13 +56,13 @@ async def deliver(
     missing = [response for response in responses if response.result.image_inspect.image.id != image_id]
     tagged_at = max((response.result.image_inspect.image.tagged_at_unix_ms for response in up_to_date), default=0)
     call = RelayCall(image_fetch=ImageFetchCall(reference=reference, image_id=image_id, tagged_at_unix_ms=tagged_at))
-    slots = asyncio.Semaphore(_MAX_CONCURRENT)
+    permits = asyncio.Semaphore(_MAX_CONCURRENT)
     failed: list[tuple[str, str]] = []
     received: list[str] = []
 
     async def fetch(node_id: str, name: str) -> None:
         try:
-            async with slots:
+            async with permits:
                 await transfer(connection, call, action, node_id, on_progress=lambda at: report(replace(at, node=name)))
         except OrchError as error:
             failed.append((name, error.why or error.what))

@@ -24,9 +24,9 @@ async def read_body(http: web.Request, client: str) -> bytes:
     too_large = ApiError(413, f"the request body exceeds the limit of {defaults.GATEWAY_BODY_BYTES} bytes")
     if (http.content_length or 0) > defaults.GATEWAY_BODY_BYTES:
         raise too_large
-    slots = _readers.setdefault(client, asyncio.Semaphore(defaults.GATEWAY_CLIENT_BODIES))
+    permits = _readers.setdefault(client, asyncio.Semaphore(defaults.GATEWAY_CLIENT_BODIES))
     try:
-        async with asyncio.timeout(defaults.GATEWAY_READ_TIMEOUT_MS / 1000), slots:
+        async with asyncio.timeout(defaults.GATEWAY_READ_TIMEOUT_MS / 1000), permits:
             return await http.read()
     except web.HTTPRequestEntityTooLarge as error:
         raise too_large from error

@@ -38,14 +38,14 @@ _log = loggers.get("gateway")
 _CALL_S: Final = 0.002
 #: These three are by user, because one can open many pages.
 _cpu_s: Final = RateLimit(defaults.WEB_UI_USER_CPU_PERCENT / 100, 1)
-_turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
+_user_locks: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
 _buffered_bytes: Final[Counter[str]] = Counter()
 
 
 @asynccontextmanager
 async def metered(user: Principal) -> AsyncIterator[None]:
     """Runs a block that does not wait, within a user's share of the event loop. That also serves the Docker API."""
-    async with _turns.setdefault(user.name, asyncio.Lock()):
+    async with _user_locks.setdefault(user.name, asyncio.Lock()):
         await asyncio.sleep(_cpu_s.delay_s(user.name, time.monotonic()))  # even 0 lets others run
         started_s = time.thread_time()
         try:

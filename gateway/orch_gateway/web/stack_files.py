@@ -19,8 +19,8 @@ from orch_proto.objects_pb2 import Stack
 from orch_proto.specs_pb2 import StackSpec
 
 _COMMAND: Final = (sys.executable, "-P", "-m", "orch_gateway.web.file_worker")
-#: One lock for each user who is waiting, and under the key None the slots that all users share.
-_turns: Final[WeakValueDictionary[str | None, asyncio.Semaphore]] = WeakValueDictionary()
+#: One lock for each user who is waiting, and under the key None the permits that all users share.
+_semaphores: Final[WeakValueDictionary[str | None, asyncio.Semaphore]] = WeakValueDictionary()
 
 
 async def running_spec(client: Client, stack: Stack) -> StackSpec:
@@ -71,9 +71,9 @@ def _exception_name(traceback: bytes) -> bytes:
 
 
 async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
-    """Runs a job. A user has one at a time, so that nobody can take all the slots."""
-    own = _turns.setdefault(user, asyncio.Semaphore())
-    shared = _turns.setdefault(None, asyncio.Semaphore(defaults.WEB_UI_FILE_JOBS))
+    """Runs a job. A user has one at a time, so that nobody can take all the permits."""
+    own = _semaphores.setdefault(user, asyncio.Semaphore())
+    shared = _semaphores.setdefault(None, asyncio.Semaphore(defaults.WEB_UI_FILE_JOBS))
     async with own, shared:
         request = json.dumps(
             {"job": job, "stored": base64.b64encode(stored.SerializeToString()).decode(), "text": text}

@@ -30,7 +30,7 @@ from orch_proto.objects_pb2 import Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, ResourceExhausted
 from orch_support.cancellation import CancellationGuard
-from orch_support.fair_share import FairSlots
+from orch_support.fair_share import FairPermits
 
 #: How many outputs wait for a slow client. Progress is dropped long before results are.
 _QUEUED_PROGRESS: Final = 16
@@ -76,7 +76,7 @@ class BackupApi:
         self._steps = steps
         self.operations = operations
         self._runner = runner
-        self._slots = FairSlots(defaults.BACKUP_COMMANDS)
+        self._permits = FairPermits(defaults.BACKUP_COMMANDS)
         self.target = TargetChanges(store, steps, clock)
 
     async def list_backups(self, repository: str) -> ListBackupsResponse:
@@ -92,7 +92,7 @@ class BackupApi:
             raise out_of_scope(caller.team, subject_of(repository))
         settings = records.require_settings(self._store, what)
         warnings: list[str] = []
-        with self._slots.hold(caller.share, _too_many(what)):
+        with self._permits.hold(caller.share, _too_many(what)):
             backups = await self._steps.list_backups(what, settings, repository, warnings)
         return ListBackupsResponse(
             records=[record for record in visible if record.id == repository],
@@ -152,7 +152,7 @@ class BackupApi:
         outputs = _Outputs(caller.team)
 
         async def limited() -> None:
-            with outputs.noting_errors(), self._slots.hold(caller.share, _too_many(what)):
+            with outputs.noting_errors(), self._permits.hold(caller.share, _too_many(what)):
                 await work(outputs)
 
         task = self._runner.start(what, limited)

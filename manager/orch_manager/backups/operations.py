@@ -69,7 +69,7 @@ class BackupOperations:
         self._clock = clock
         #: By repository, and by node: a node needs room for a copy of whatever it saves.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._places = asyncio.Semaphore(defaults.BACKUPS_AT_ONCE)
+        self._permits = asyncio.Semaphore(defaults.BACKUPS_AT_ONCE)
         self._checking = asyncio.Lock()
         #: When the state first changed after its last backup began, or 0.
         self.state_changed_at_ms = 0
@@ -91,7 +91,11 @@ class BackupOperations:
         what = f"cannot back up volume {', '.join(group.generations)}"
         names = group.repositories
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
-        async with self._locked(report, *names, group.node_id), self._place(), self._attempt(what, names) as settings:
+        async with (
+            self._locked(report, *names, group.node_id),
+            self._concurrency_limit(),
+            self._attempt(what, names) as settings,
+        ):
             now_ms = self._clock.unix_ms()
             if only_if_due and not any(schedule.is_due(record_of(self._store, name), now_ms) for name in names):
                 return
@@ -109,15 +113,15 @@ class BackupOperations:
                 await self._forget(settings, name, group.node_id, report, keep=schedule.retention(group.policies))
 
     @asynccontextmanager
-    async def _place(self) -> AsyncIterator[None]:
+    async def _concurrency_limit(self) -> AsyncIterator[None]:
         """Waits until few enough nodes are saving. A long backup soon stops counting, so that it starves no other."""
-        await self._places.acquire()
-        turn = asyncio.create_task(asyncio.sleep(defaults.BACKUP_TURN_MS / 1000), name="backup-turn")
-        turn.add_done_callback(lambda _: self._places.release())
+        await self._permits.acquire()
+        expiry = asyncio.create_task(asyncio.sleep(defaults.BACKUP_PERMIT_MS / 1000), name="backup-permit")
+        expiry.add_done_callback(lambda _: self._permits.release())
         try:
             yield
         finally:
-            turn.cancel()
+            expiry.cancel()
 
     async def _discard(self, what: str, settings: BackupSettings, saved: Sequence[SavedBackup]) -> None:
         """Forgets backups whose directories may have been replaced while they were read."""
@@ -135,10 +139,10 @@ class BackupOperations:
             images, bases, state = await self._read_state()
             saving_images = asyncio.create_task(self._save_images(images, report), name="backup-images")
             try:
-                await asyncio.wait([saving_images], timeout=defaults.BACKUP_TURN_MS / 1000)
+                await asyncio.wait([saving_images], timeout=defaults.BACKUP_PERMIT_MS / 1000)
                 settings, states = await self._save_state(images, bases, state, report)
                 while not saving_images.done():  # large images can take hours, and the state keeps changing
-                    await asyncio.wait([saving_images], timeout=defaults.BACKUP_TURN_MS / 1000)
+                    await asyncio.wait([saving_images], timeout=defaults.BACKUP_PERMIT_MS / 1000)
                     images, bases, state = await self._read_state()
                     settings, states = await self._save_state(images, bases, state, report)
             finally:

@@ -6,13 +6,13 @@ import asyncio
 
 
 class IterationLimit:
-    """Admits `limit` tasks at a time, in order. A place becomes free only in the iteration after its task has left."""
+    """Admits `limit` tasks at a time, in order. A permit becomes free only in the iteration after its task has left."""
 
     def __init__(self, limit: int) -> None:
-        self._places = asyncio.Semaphore(limit)
+        self._permits = asyncio.Semaphore(limit)
 
     async def __aenter__(self) -> None:
-        await self._places.acquire()
+        await self._permits.acquire()
 
     async def __aexit__(self, *_error: object) -> None:
-        asyncio.get_running_loop().call_soon(self._places.release)
+        asyncio.get_running_loop().call_soon(self._permits.release)

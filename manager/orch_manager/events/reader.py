@@ -149,7 +149,7 @@ class EventReader:
         self._recorder = recorder
         self._clock = clock
         self._node_id = node_id
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._caller_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def events(self, request: EventsRequest, condition: str = "TRUE") -> AsyncGenerator[ClusterEvent]:
         """Yields the past events, one without an action that carries the position reached, and then new events.
@@ -200,10 +200,10 @@ class EventReader:
 
     async def _search(self, function: Callable[[EventDatabase], _T]) -> _T:
         """Gives each caller one place in the queue of the database's thread. Hanging up does not free it."""
-        turn = self._turns.setdefault(current_call().caller.id, asyncio.Lock())
-        await turn.acquire()
+        lock = self._caller_locks.setdefault(current_call().caller.id, asyncio.Lock())
+        await lock.acquire()
         search = asyncio.create_task(self._recorder.use(function))
-        search.add_done_callback(lambda _: turn.release())
+        search.add_done_callback(lambda _: lock.release())
         return await asyncio.shield(search)
 
     async def _start_of_last(self, selection: _Selection, after: int, end: int, count: int) -> int:

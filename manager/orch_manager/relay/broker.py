@@ -20,7 +20,7 @@ from orch_rpc.callers import Caller
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from orch_rpc.servers import END_OF_STREAM
 from orch_support import loggers
-from orch_support.fair_share import FairSlots
+from orch_support.fair_share import FairPermits
 
 _log = loggers.get("relay")
 #: The frames buffered in each direction. A full queue applies backpressure.
@@ -107,7 +107,7 @@ class RelayBroker:
         self._is_revoked = is_revoked
         self._registry = registry
         self._relays: dict[str, Relay] = {}
-        self._slots = FairSlots(_MAX_RELAYS)
+        self._permits = FairPermits(_MAX_RELAYS)
 
     def is_awaited(self, node_id: str) -> bool:
         """Returns whether a node counts as ready but has not connected to this leader yet."""
@@ -130,8 +130,8 @@ class RelayBroker:
         caller = current_call().caller
         call.client = caller.share
         refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
-        self._slots.limit = _MAX_RELAYS + _RELAYS_PER_NODE * len(self._registry.sessions)
-        with self._slots.hold(call.client, refusal):
+        self._permits.limit = _MAX_RELAYS + _RELAYS_PER_NODE * len(self._registry.sessions)
+        with self._permits.hold(call.client, refusal):
             relay = Relay(self._registry.ids.new(), node_id, call, session.is_closed)
             self._relays[relay.relay_id] = relay
             try:

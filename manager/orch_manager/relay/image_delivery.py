@@ -47,8 +47,8 @@ class ImageDelivery:
         self._broker = broker
         self._calls = calls
         self._permits = permits
-        #: By image ID, and by image and node, so that no node can take all turns.
-        self._turns: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
+        #: By image ID, and by image and node, so that no node can use up an image's concurrency limit.
+        self._concurrency_limits: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
 
     async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
         """Streams an image archive from the first node that can supply it.
@@ -62,8 +62,8 @@ class ImageDelivery:
         current_call().require_node(request.node_id)
         self._check(what, request)
         async with (
-            self._turns.setdefault((request.image_id, request.node_id), asyncio.Semaphore(1)),
-            self._turns.setdefault((request.image_id,), asyncio.Semaphore(_TRANSFERS_PER_IMAGE)),
+            self._concurrency_limits.setdefault((request.image_id, request.node_id), asyncio.Semaphore(1)),
+            self._concurrency_limits.setdefault((request.image_id,), asyncio.Semaphore(_TRANSFERS_PER_IMAGE)),
             aclosing(self._transfer(what, request)) as parts,
         ):
             async for part in parts:

@@ -63,7 +63,7 @@ class StandbyImages:
         self._copies = copies
         self._clock = registry.clock
         self._tasks = tasks
-        self._turns = asyncio.Semaphore(defaults.STANDBY_SENDS)
+        self._permits = asyncio.Semaphore(defaults.STANDBY_SENDS)
         #: By node and image: when to ask again. Infinite while a node fetches it.
         self._due_s: dict[tuple[str, UsedImage], float] = {}
         self._failures: dict[tuple[str, UsedImage], LastingFailure] = {}
@@ -93,7 +93,7 @@ class StandbyImages:
         session = self._registry.sessions.get(node_id)
         try:
             with CancellationGuard():
-                async with self._turns:
+                async with self._permits:
                     login = credentials_for(self._reader, image.name, owner_id=image.owner_id)
                     await self._copies.bring(node_id, image.digest, image.name, login)
             self._failures.pop(key, None)

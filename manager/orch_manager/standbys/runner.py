@@ -97,8 +97,8 @@ class _Runner:
         self._clock = parts.registry.clock
         self._tasks = tasks
         self._images = StandbyImages(parts.registry, parts.image_copies, tasks)
-        #: First copies have their own turns, so that they hold up no increment.
-        self._first_turns, self._turns = _Turns(), _Turns()
+        #: First copies have their own concurrency limits, so that they hold up no increment.
+        self._first_copy_limits, self._increment_limits = _ConcurrencyLimits(), _ConcurrencyLimits()
         #: The IDs of the copies on btrfs or with a standby.
         self._copy_ids: set[str] = set()
         #: By volume. Those of a group share one.
@@ -319,7 +319,7 @@ class _Runner:
         group = plan.group
         is_first = target != group.standby.node_id or attempts.in_full
         streams = TransferStreams(self._parts.registry, self._parts.broker)
-        async with (self._first_turns if is_first else self._turns).take(group.node_id, target):
+        async with (self._first_copy_limits if is_first else self._increment_limits).take(group.node_id, target):
             if not group.is_current(self._store):
                 return None
             self._parts.cleaner.note(group.node_id, group.volumes)
@@ -360,8 +360,8 @@ class _Runner:
             await self._store.update(write, reason="standby")
 
 
-class _Turns:
-    """Limits the snapshots on their way. A node that is slow at either end cannot take all turns of another."""
+class _ConcurrencyLimits:
+    """Limits the snapshots on their way. A node that is slow at either end cannot take all permits of another."""
 
     def __init__(self) -> None:
         per_node = defaults.STANDBY_SENDS_PER_NODE

@@ -62,16 +62,16 @@ class ThreadPools:
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(_THREADS, "store")
         self._reserved = ThreadPoolExecutor(_THREADS, "store")
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._owner_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self, owner: str, function: Callable[[], R]) -> R:
-        """Runs a function after the owner's earlier ones. Cancelling the caller does not end the turn early."""
+        """Runs a function after the owner's earlier ones. Cancelling the caller does not release its lock early."""
         if not owner:
             return await asyncio.get_running_loop().run_in_executor(self._reserved, call_for_future, function)
-        turn = self._turns.setdefault(owner, asyncio.Lock())
-        await turn.acquire()
+        owner_lock = self._owner_locks.setdefault(owner, asyncio.Lock())
+        await owner_lock.acquire()
         result = asyncio.get_running_loop().run_in_executor(self._pool, call_for_future, function)
-        result.add_done_callback(lambda _: turn.release())
+        result.add_done_callback(lambda _: owner_lock.release())
         return await asyncio.shield(result)
 
 

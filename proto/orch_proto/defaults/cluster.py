@@ -345,7 +345,7 @@ BACKUP_FUTURE_MS: Final = _group.add(
 BACKUPS_AT_ONCE: Final = _group.add(
     "nodes that save volumes at once", 4, "count", "limit", "they share the target's bandwidth"
 )
-BACKUP_TURN_MS: Final = _group.add(
+BACKUP_PERMIT_MS: Final = _group.add(
     "time for which a backup delays other nodes or the state", 600_000, "ms", "limit", "it then continues beside them"
 )
 BACKUP_STALL_MS: Final = _group.add(

@@ -46,7 +46,7 @@ CONVERSION_RETRY_MS: Final = _group.add(
 BACKUP_MAX_PAUSE_MS: Final = _group.add(
     "x-orch.backup.max_pause", 30_000, "ms", "default", "a busy database of 1.1 GB needed 6 s"
 )
-SNAPSHOT_TURN_MS: Final = _group.add(
+SNAPSHOT_LOCK_WAIT_MS: Final = _group.add(
     "wait of a snapshot for a task's start, stop or copy", 120_000, "ms", "limit", "the backup is tried again later"
 )
 SNAPSHOT_MAX_PAUSE_MS: Final = _group.add(

@@ -120,7 +120,7 @@ def test_recovery_from_descriptor_exhaustion(own_node: RuntimeNode) -> None:
 
 @pytest.mark.parametrize("operation", ["run", "create"])
 def test_containers_start_again_after_failed_starts(small_node: RuntimeNode, operation: str) -> None:
-    """Starts that fail on a full disk release their slots, also when more fail than there are slots."""
+    """Starts that fail on a full disk release their permits, also when more fail than there are permits."""
     node = small_node
     with node.client() as client:
         filler = _fill(node.root)

@@ -112,7 +112,7 @@ def test_a_targets_lease_is_not_awaited(sleeper: tuple[str, int], tmp_path: Path
 
 
 def test_starts_that_hang_do_not_stop_others(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
-    """A container starts while more containers than there are start slots wait for a program in their volume."""
+    """A container starts while more containers than there are start permits wait for a program in their volume."""
     shutil.copy(BUSYBOX, tmp_path / "true")
 
     def add_volume(config: ContainerConfig) -> None:

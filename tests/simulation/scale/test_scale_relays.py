@@ -87,7 +87,7 @@ class Source:
 
 @pytest.mark.parametrize(("nodes", "most"), [(100, 16), (1, 1)])
 def test_nodes_take_turns_to_fetch_an_image(nodes: int, most: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each transfer is a process on the source. One node cannot take all turns."""
+    """Each transfer is a process on the source. One node cannot take all permits."""
     monkeypatch.setattr(image_delivery, "current_call", lambda: SimpleNamespace(require_node=lambda _: None))
     source = cast("Any", Source())
     store = SimpleNamespace(get=lambda *_: None, find=lambda *_, **__: [])
@@ -104,4 +104,4 @@ def test_nodes_take_turns_to_fetch_an_image(nodes: int, most: int, monkeypatch: 
 
     run(scenario())
     assert source.most == most
-    assert not images._turns
+    assert not images._concurrency_limits

@@ -297,11 +297,11 @@ async def test_slow_backups_starve_no_others_and_end_only_when_stuck(harness: Ha
     """Other nodes get their turn, and the state does not wait for its images."""
     other = database("logs", volume="shop_logs", on="node1")
     await harness.protect(database(volume="shop_data", on="node2"), other)
-    harness.control.backups.operations._places = asyncio.Semaphore(1)
+    harness.control.backups.operations._permits = asyncio.Semaphore(1)
     harness.endless = {DATA: 1, "images": 1}
     harness.calls.clear()
     with (
-        patch.multiple(defaults, BACKUP_TURN_MS=10_000, BACKUP_STALL_MS=10_000),
+        patch.multiple(defaults, BACKUP_PERMIT_MS=10_000, BACKUP_STALL_MS=10_000),
         patch.object(operations, "local_images", return_value={"large": "web"}),
         patch.object(ImageCopies, "bring", AsyncMock()),
     ):

@@ -13,24 +13,24 @@ import pytest
 from orch_agent.client_threads import run_for_client
 from orch_proto import defaults
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_support.fair_share import FairSlots
+from orch_support.fair_share import FairPermits
 
 
-def take_all(slots: FairSlots, held: ExitStack, client: str) -> int:
+def take_all(permits: FairPermits, held: ExitStack, client: str) -> int:
     count = 0
     with suppress(OverflowError):
         while count < 1000:
-            held.enter_context(slots.hold(client, OverflowError()))
+            held.enter_context(permits.hold(client, OverflowError()))
             count += 1
     return count
 
 
-def test_slots_remain_for_others_and_for_administrators() -> None:
-    """Each greedy client gets half of what is left, none gets the reserve, and released slots return."""
-    slots = FairSlots(32)
+def test_permits_remain_for_others_and_for_administrators() -> None:
+    """Each greedy client gets half of what is left, none gets the reserve, and released permits return."""
+    permits = FairPermits(32)
     for _ in range(2):
         with ExitStack() as held:
-            assert [take_all(slots, held, client) for client in (*"abcdef", "")] == [12, 6, 3, 2, 1, 0, 8]
+            assert [take_all(permits, held, client) for client in (*"abcdef", "")] == [12, 6, 3, 2, 1, 0, 8]
 
 
 def test_cancelled_calls_keep_their_threads() -> None:
@@ -56,12 +56,12 @@ def test_cancelled_calls_keep_their_threads() -> None:
 
 
 def test_a_team_has_one_share() -> None:
-    """A team gets no more slots through further members or services with a socket."""
+    """A team gets no more permits through further members or services with a socket."""
     members = [("sam", "shop"), ("sue", "shop"), ("task:shop_a.1", "shop"), ("bob", "blog")]
     callers = [Caller(CallerKind.USER, name, user_role=UserRole.DEPLOY, team=team) for name, team in members]
-    slots = FairSlots(32)
+    permits = FairPermits(32)
     with ExitStack() as held:
-        assert [take_all(slots, held, caller.share) for caller in callers] == [12, 0, 0, 6]
+        assert [take_all(permits, held, caller.share) for caller in callers] == [12, 0, 0, 6]
 
 
 @pytest.mark.slow

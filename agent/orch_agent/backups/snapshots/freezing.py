@@ -64,7 +64,7 @@ class TaskFreezer:
         if not self._worker.has_adopted_tasks:
             raise VolumeError("the node is still starting", "try again")
         try:
-            async with asyncio.timeout(defaults.SNAPSHOT_TURN_MS / 1000):
+            async with asyncio.timeout(defaults.SNAPSHOT_LOCK_WAIT_MS / 1000):
                 await self._gate.wait_until_idle(mounts_volumes)
         except TimeoutError:
             why = "a task that mounts the volume is still starting, stopping or receiving files"

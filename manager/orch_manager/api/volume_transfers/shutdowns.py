@@ -24,7 +24,7 @@ from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 
 _log = loggers.get("volumes")
-#: A large group must not use up the time of the others, and a node has few slots for transfers.
+#: A large group must not use up the time of the others, and a node has few permits for transfers.
 _GROUPS_AT_ONCE: Final = 2
 
 
@@ -43,13 +43,13 @@ async def send_last_snapshots(parts: LeaderParts, node_id: str) -> list[str]:
         await store.read_barrier()
     if not _is_stopping(store, node_id):
         raise FailedPrecondition(what, "the node has not announced a shutdown")
-    slots = asyncio.Semaphore(_GROUPS_AT_ONCE)
+    permits = asyncio.Semaphore(_GROUPS_AT_ONCE)
     failures: list[str] = []
 
     async def try_group(group: StandbyGroup) -> None:
         try:
             with CancellationGuard():
-                async with slots, asyncio.timeout(defaults.SHUTDOWN_SNAPSHOTS_MS / 1000):
+                async with permits, asyncio.timeout(defaults.SHUTDOWN_SNAPSHOTS_MS / 1000):
                     await _send_last_snapshot(parts, group)
         except (OrchError, TimeoutError) as error:
             _log.warning("volume.last_snapshot_failed", volumes=list(group.volumes), reason=error)
