@@ -12,12 +12,14 @@ from argparse_manpage.manpage import Manpage
 
 from orch_cli.command_table import GROUPS
 from orch_cli.dispatch import describe_commands
+from orch_cli.help import EXAMPLES, example_lines
 from orch_proto.version import VERSION
 
 DESCRIPTION = """\
 orch runs the services of Compose files on a cluster of Linux hosts. Its commands, columns, filters and formats follow
 Docker's. Global options precede the command. A switch also takes =true or =false.
 """
+_EXAMPLE_LINES = [line for command in EXAMPLES for line in example_lines(command)]
 #: The sections that the command table cannot supply, in roff.
 SECTIONS = {
     "synopsis": r"\fBorch\fR [\fB\-\-host\fR \fIHOST|CONTEXT\fR] [\fB\-\-stale\fR] \fICOMMAND\fR [\fIARGUMENT\fR ...]",
@@ -39,12 +41,7 @@ If 1, errors include a traceback.""",
     "exit status": """\
 0 on success, 125 for an unknown flag and 1 for most other errors. A deploy exits with 2 on a timeout, 3 after a
 rollback and 4 if a task cannot be placed. Commands that run a program in a container exit with its status.""",
-    "examples": r""".nf
-orch cluster init
-orch deploy stack.yml
-orch logs \-f shop_web
-orch service scale shop_web=5
-.fi""",
+    "examples": "\n".join([".nf", *(line.replace("\\", r"\e").replace("-", r"\-") for line in _EXAMPLE_LINES), ".fi"]),
     "see also": "The guides and the reference in /opt/orch/share/docs.",
 }
 

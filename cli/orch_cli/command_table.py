@@ -1,7 +1,8 @@
 """The table of all commands: their names, aliases, help texts and handlers.
 
-To add a command, define a `CommandHandler` in `orch_cli.commands` and add a row here. Handlers are referenced by
-name, so that only the module of the command that runs is imported.
+To add a command, define a `CommandHandler` in `orch_cli.commands` and add a row here. A new group also needs a
+heading in `orch_cli.help.SECTIONS`. Handlers are referenced by name, so that only the module of the command that runs
+is imported.
 """
 
 from __future__ import annotations
@@ -22,8 +23,6 @@ class Subcommand(NamedTuple):
     shortcuts: tuple[str, ...] = ()
     #: Shortcuts that Docker has, and that work, but that help and completion omit.
     hidden_shortcuts: tuple[str, ...] = ()
-    #: Whether ``orch --help`` lists the first shortcut.
-    common: bool = False
     #: Whether help, completion and the man page omit the command.
     hidden: bool = False
 
@@ -50,14 +49,11 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         {
             "deploy": Subcommand(
                 "stack.deploy:DEPLOY",
-                "Deploy a stack and wait until it runs (alias: up)",
+                "Deploy a stack and wait until it runs",
                 aliases=("up",),
                 shortcuts=("deploy", "up"),
-                common=True,
             ),
-            "plan": Subcommand(
-                "stack.deploy:PLAN", "Show what a deploy would change", shortcuts=("plan",), common=True
-            ),
+            "plan": Subcommand("stack.deploy:PLAN", "Show what a deploy would change", shortcuts=("plan",)),
             "ls": Subcommand("stack.manage:LS", "List stacks", aliases=("list",), shortcuts=("ls",)),
             "ps": Subcommand("stack.manage:PS", "List the tasks of a stack"),
             "services": Subcommand("stack.manage:LIST_SERVICES", "List the services of a stack"),
@@ -66,11 +62,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
                 "stack.remove:DOWN", "Remove a stack; by default, the one that `orch up` deploys", shortcuts=("down",)
             ),
             "stop": Subcommand("stack.manage:STOP", "Stop a stack or some of its services for maintenance"),
-            "start": Subcommand("stack.manage:START", "Start what `orch stack stop` has stopped"),
+            "start": Subcommand("stack.manage:START", "Start a stopped stack, or some of its services"),
             "config": Subcommand("stack.config:CONFIG", "Print the merged stack file, or Kubernetes manifests"),
             "inspect": Subcommand("inspect:STACK", "Show details of stacks"),
             "history": Subcommand("stack.releases:HISTORY", "List the releases of a stack and their status"),
-            "diff": Subcommand("stack.releases:DIFF", "Compare two releases of a stack, or one with what runs"),
+            "diff": Subcommand(
+                "stack.releases:DIFF", "Compare two releases of a stack, or a release with the running stack"
+            ),
             "rollback": Subcommand("stack.deploy:ROLLBACK", "Return a stack to an earlier release"),
         },
     ),
@@ -82,13 +80,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ls": Subcommand("service:LS", "List services", aliases=("list",)),
             "ps": Subcommand("service:PS", "List the tasks of services"),
             "inspect": Subcommand("inspect:SERVICE", "Show details of services"),
-            "logs": Subcommand("logs:LOGS", "Show the logs of a service or task", shortcuts=("logs",), common=True),
-            "scale": Subcommand("service:SCALE", "Set the number of replicas", shortcuts=("scale",)),
+            "logs": Subcommand("logs:LOGS", "Show the logs of services, tasks or a stack", shortcuts=("logs",)),
+            "scale": Subcommand("service:SCALE", "Set the number of replicas of services", shortcuts=("scale",)),
             "rebalance": Subcommand(
                 "rebalance:REBALANCE", "Spread replicas evenly over the nodes", shortcuts=("rebalance",)
             ),
             "rollback": Subcommand("service:ROLLBACK", "Return services to the last successful revision"),
-            "restart": Subcommand("service:RESTART", "Replace all tasks in a rolling update"),
+            "restart": Subcommand("service:RESTART", "Restart services by replacing their tasks in a rolling update"),
             "rm": Subcommand("service:RM", "Remove services", aliases=("remove",)),
         },
     ),
@@ -97,10 +95,10 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         {
             "pause": Subcommand("rollout:PAUSE", "Pause a rollout"),
             "resume": Subcommand("rollout:RESUME", "Continue a paused rollout"),
-            "promote": Subcommand("rollout:PROMOTE", "Continue a rollout past its canaries"),
+            "promote": Subcommand("rollout:PROMOTE", "Promote the canaries, and update the remaining tasks"),
             "undo": Subcommand(
                 "rollout:UNDO",
-                "Roll a stack or service back to what last succeeded",
+                "Roll back a stack or service to its last successful release or revision",
                 aliases=("rollback",),
                 shortcuts=("rollback",),
             ),
@@ -115,26 +113,26 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         },
     ),
     "task": CommandGroup(
-        "Manage tasks: the containers of services",
+        "Manage containers: the tasks of services, and standalone ones (alias: container)",
         {
-            "ls": Subcommand("task.listing:LS", "List tasks", aliases=("list", "ps"), shortcuts=("ps",), common=True),
+            "ls": Subcommand(
+                "task.listing:LS", "List the tasks of the whole cluster", aliases=("list", "ps"), shortcuts=("ps",)
+            ),
             "inspect": Subcommand("inspect:TASK", "Show details of tasks"),
-            "run": Subcommand("task.run:RUN", "Run a container outside any service", shortcuts=("run",), common=True),
-            "start": Subcommand("task.run:START", "Start stopped containers from orch run", shortcuts=("start",)),
-            "stop": Subcommand("task.run:STOP", "Stop containers from orch run", shortcuts=("stop",)),
-            "restart": Subcommand("task.run:RESTART", "Restart containers from orch run", shortcuts=("restart",)),
-            "rename": Subcommand("task.run:RENAME", "Rename a container from orch run", hidden_shortcuts=("rename",)),
-            "rm": Subcommand("task.run:RM", "Remove containers from orch run", shortcuts=("rm",)),
-            "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",), common=True),
+            "run": Subcommand("task.run:RUN", "Run a standalone container, outside any service", shortcuts=("run",)),
+            "start": Subcommand("task.run:START", "Start stopped standalone containers", shortcuts=("start",)),
+            "stop": Subcommand("task.run:STOP", "Stop standalone containers", shortcuts=("stop",)),
+            "restart": Subcommand("task.run:RESTART", "Restart standalone containers", shortcuts=("restart",)),
+            "rename": Subcommand("task.run:RENAME", "Rename a standalone container", hidden_shortcuts=("rename",)),
+            "rm": Subcommand("task.run:RM", "Remove standalone containers", shortcuts=("rm",)),
+            "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",)),
             "attach": Subcommand("task.attach:ATTACH", "Attach to a task's input and output", shortcuts=("attach",)),
-            "cp": Subcommand("task.copy:CP", "Copy files to or from a running task", shortcuts=("cp",), common=True),
+            "cp": Subcommand("task.copy:CP", "Copy files to or from a running task", shortcuts=("cp",)),
             "port-forward": Subcommand(
-                "task.port_forward:PORT_FORWARD", "Reach a task's ports from this machine", shortcuts=("port-forward",)
+                "task.port_forward:PORT_FORWARD", "Forward local ports to a task", shortcuts=("port-forward",)
             ),
             "top": Subcommand("task.pause:TOP", "List the processes of a task", shortcuts=("top",)),
-            "stats": Subcommand(
-                "task.stats:STATS", "Show the resource usage of tasks", shortcuts=("stats",), common=True
-            ),
+            "stats": Subcommand("task.stats:STATS", "Show the resource usage of tasks", shortcuts=("stats",)),
             "kill": Subcommand("task.pause:KILL", "Send a signal to tasks", shortcuts=("kill",)),
             "pause": Subcommand("task.pause:PAUSE", "Pause tasks", hidden_shortcuts=("pause",)),
             "unpause": Subcommand("task.pause:UNPAUSE", "Resume paused tasks", hidden_shortcuts=("unpause",)),
@@ -149,7 +147,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "inspect": Subcommand("inspect:NODE", "Show details of nodes"),
             "add": Subcommand("node_hosts:ADD", "Install orch on hosts through ssh, and join them to the cluster"),
             "upgrade": Subcommand("node_hosts:UPGRADE", "Upgrade all nodes to this version, one at a time"),
-            "update": Subcommand("node:UPDATE", "Change a node's labels, availability, name or policy"),
+            "update": Subcommand("node:UPDATE", "Change a node's labels, availability or name"),
             "drain": Subcommand("node:DRAIN", "Move all tasks off nodes"),
             "activate": Subcommand("node:ACTIVATE", "Let nodes accept tasks again"),
             "promote": Subcommand("node:PROMOTE", "Promote workers to managers"),
@@ -178,14 +176,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         },
     ),
     "builder": CommandGroup(
-        "Manage the build cache", {"prune": Subcommand("image.disk:PRUNE_CACHE", "Remove the build cache")}
+        "Manage the build cache",
+        {"prune": Subcommand("image.disk:PRUNE_CACHE", "Remove the unused entries of the build cache")},
     ),
     "registry": CommandGroup(
         "Manage registry credentials",
         {
-            "login": Subcommand(
-                "registry:LOGIN", "Store registry credentials for all nodes", shortcuts=("login",), common=True
-            ),
+            "login": Subcommand("registry:LOGIN", "Store registry credentials for all nodes", shortcuts=("login",)),
             "logout": Subcommand("registry:LOGOUT", "Remove the credentials for a registry", shortcuts=("logout",)),
             "ls": Subcommand("registry:LS", "List the stored credentials", aliases=("list",)),
         },
@@ -210,7 +207,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         },
     ),
     "dns-zone": CommandGroup(
-        "Manage DNS zones, for certificates of wildcards and private hosts",
+        "Manage the DNS zones used to get certificates by DNS-01 challenge",
         {
             "create": Subcommand("dns_zone:CREATE", "Add a DNS zone with its provider", aliases=("add",)),
             "update": Subcommand("dns_zone:UPDATE", "Change the credentials, provider or resolvers of a DNS zone"),
@@ -243,7 +240,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "export": Subcommand("volume_transfer:EXPORT", "Write a volume to a tar archive"),
             "import": Subcommand("volume_transfer:IMPORT", "Create or restore a volume from a tar archive"),
             "move": Subcommand("volume_transfer:MOVE", "Move a volume, and the tasks that mount it, to another node"),
-            "restore": Subcommand("volume_transfer:RESTORE", "Bring a volume back from a backup"),
+            "restore": Subcommand("volume_transfer:RESTORE", "Restore a volume from a backup"),
             "failover": Subcommand(
                 "volume_transfer:FAILOVER", "Switch a volume, and the tasks that mount it, to its standby"
             ),
@@ -256,8 +253,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "backup": CommandGroup(
         "Manage backups of volumes and the cluster",
         {
-            "ls": Subcommand("backup:LS", "List the last backups, or all those of a volume", aliases=("list",)),
-            "run": Subcommand("backup:RUN", "Back up now"),
+            "ls": Subcommand("backup:LS", "List the latest backups, or all backups of one volume", aliases=("list",)),
+            "run": Subcommand("backup:RUN", "Back up volumes, images and the cluster state now"),
             "save": Subcommand("cluster.recovery:SAVE", "Save the cluster state to a file"),
             "key": Subcommand("backup:KEY", "Print the recovery key, which decrypts the backups at the target"),
             "check": Subcommand("backup:CHECK", "Read and verify the backups at the target"),
@@ -270,7 +267,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "set": Subcommand("backup:SET_TARGET", "Set the backup target, or replace its credentials"),
             "show": Subcommand("backup:SHOW_TARGET", "Print the URL of the backup target"),
             "rm": Subcommand(
-                "backup:REMOVE_TARGET", "Forget the target and the recovery key; the backups stay", aliases=("remove",)
+                "backup:REMOVE_TARGET",
+                "Remove the target and the recovery key from the cluster, but keep the backups",
+                aliases=("remove",),
             ),
         },
         default="show",
@@ -281,7 +280,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "create": Subcommand("team:CREATE", "Create a team"),
             "update": Subcommand("team:UPDATE", "Change the permissions and the quota of a team"),
             "ls": Subcommand("team:LS", "List teams and the usage of their quotas", aliases=("list",)),
-            "inspect": Subcommand("team:INSPECT", "Show all that a team's members can do"),
+            "inspect": Subcommand("team:INSPECT", "Show the permissions and the quota of teams"),
             "rm": Subcommand("team:RM", "Remove teams", aliases=("remove",)),
         },
     ),
@@ -289,7 +288,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         "Manage notifications about problems",
         {
             "create": Subcommand(
-                "notify:CREATE", "Send a message to a URL when a problem appears and when it clears", aliases=("add",)
+                "notify:CREATE", "Add a receiver, which is notified when a problem appears or clears", aliases=("add",)
             ),
             "ls": Subcommand("notify:LS", "List receivers and their last delivery", aliases=("list",)),
             "rm": Subcommand("notify:RM", "Remove receivers", aliases=("remove",)),
@@ -312,7 +311,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "recover": Subcommand(
                 "cluster.recovery:RECOVER", "Recover from the permanent loss of most managers (not on etcd)"
             ),
-            "migrate": Subcommand("cluster.migrate:MIGRATE", "Move the state to etcd, or back to the managers"),
+            "migrate": Subcommand(
+                "cluster.migrate:MIGRATE", "Move the cluster state to etcd, or back to the embedded datastore"
+            ),
             "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),
             "unlock-key": Subcommand("cluster.unlock_key:UNLOCK_KEY", "Show or rotate the unlock key"),
         },
@@ -336,8 +337,10 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "use": Subcommand("context:USE", "Set the current context"),
             "import": Subcommand("context:IMPORT", "Import a context from a file"),
             "export": Subcommand("context:EXPORT", "Export a context to a file"),
-            "docker-env": Subcommand("context:DOCKER_ENV", "Write certificates for docker and print its variables"),
-            "create": Subcommand("context:CREATE", "Create a context from certificate files"),
+            "docker-env": Subcommand(
+                "context:DOCKER_ENV", "Set up the docker command for a context, and print its environment variables"
+            ),
+            "create": Subcommand("context:CREATE", "Create a context for an ssh host, or from certificate files"),
             "inspect": Subcommand("context:INSPECT", "Show details of contexts"),
             "rm": Subcommand("context:RM", "Remove contexts", aliases=("remove",)),
         },
@@ -354,22 +357,19 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "system": CommandGroup(
         "Show problems, events, versions and disk usage",
         {
-            "status": Subcommand(
-                "status:STATUS", "Show what needs attention, and why", shortcuts=("status",), common=True
-            ),
+            "status": Subcommand("status:STATUS", "Show what needs attention, and why", shortcuts=("status",)),
             "explain": Subcommand(
-                "status:EXPLAIN",
-                "Show why a service, task or node is in its state",
-                shortcuts=("explain",),
-                common=True,
+                "status:EXPLAIN", "Explain the state of a service, task, node or stack", shortcuts=("explain",)
             ),
             "df": Subcommand("image.disk:DF", "Show disk usage on the nodes"),
             "dial-stdio": Subcommand("context:DIAL_STDIO", "Serve a client that comes through ssh", hidden=True),
-            "events": Subcommand("events:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
-            "inspect": Subcommand("inspect:ANY", "Show details of any object", shortcuts=("inspect",), common=True),
+            "events": Subcommand("events:EVENTS", "Show past and new events, or the audit log", shortcuts=("events",)),
+            "inspect": Subcommand("inspect:ANY", "Show details of any object", shortcuts=("inspect",)),
             "prune": Subcommand("image.disk:PRUNE", "Remove unused images and the build cache"),
-            "ui": Subcommand("ui:UI", "Open the cluster's web UI", shortcuts=("ui",), common=True),
-            "version": Subcommand("version:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
+            "ui": Subcommand("ui:UI", "Open the cluster's web UI", shortcuts=("ui",)),
+            "version": Subcommand(
+                "version:SHOW_VERSION", "Show the versions of the client and the cluster", shortcuts=("version",)
+            ),
         },
     ),
     "playground": CommandGroup(

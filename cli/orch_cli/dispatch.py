@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
+from orch_cli.help import group_help, subgroups, top_level_help
 from orch_cli.parser import Parser, global_parser, parse_global_options
 from orch_cli.suggestions import reordered, unknown_command
 from orch_proto.version import VERSION
@@ -46,14 +47,14 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
     if options.help:
         words.insert(0, "help")
     if not words:
-        print_help()
+        print(top_level_help())
         return EXIT_ERROR
     if words[0] != "help":
         return _find_command(words, options)
     topic = words[1] if len(words) > 1 else ""
     if topic in _SHORTCUTS:
         return _find_command([topic, "--help"], options)
-    print_help(topic if topic in GROUPS else None)
+    print(group_help(topic) if topic in GROUPS else top_level_help())
     return EXIT_OK
 
 
@@ -64,19 +65,19 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         rest.insert(0, second)
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
-        raise unknown_command("", [first, *rest], [*_subgroups(), *_SHORTCUTS])
-    if rest and rest[0] in _subgroups(group_name):
+        raise unknown_command("", [first, *rest], [*subgroups(), *_SHORTCUTS])
+    if rest and rest[0] in subgroups(group_name):
         group_name = f"{group_name} {rest.pop(0)}"
     group = GROUPS[group_name]
     omits_command = not rest or rest[0].startswith("--format")
     if group.default and omits_command:
         rest.insert(0, group.default)
     if not rest or rest[0] in _HELP:
-        print_help(group_name)
+        print(group_help(group_name))
         return EXIT_OK if rest else EXIT_ERROR
     name = _canonical_name(rest[0], group.commands)
     if name is None:
-        raise unknown_command(group_name, rest, [*group.listed, *_subgroups(group_name)])
+        raise unknown_command(group_name, rest, [*group.listed, *subgroups(group_name)])
     arguments = rest[1:]
     typed = " ".join(words[: len(words) - len(arguments)])
     try:
@@ -85,11 +86,6 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         if words[0] == "ls":  # as in `orch ls nodes`
             error.advice = reordered(words) or error.advice
         raise
-
-
-def _subgroups(parent: str = "") -> dict[str, str]:
-    """Returns the names and help texts of the groups within a group, or of those at the top level."""
-    return {name.split()[-1]: group.help for name, group in GROUPS.items() if name.rpartition(" ")[0] == parent}
 
 
 def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -> str | None:
@@ -128,7 +124,7 @@ def _load_handler(command: Subcommand) -> CommandHandler:
 
 
 def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, Parser]]]:
-    """Imports every command and builds one tree of parsers, for generating completion scripts and the man page.
+    """Imports every command and builds one tree of parsers, for the completion scripts and the reference.
 
     Args:
         shortcuts: whether to add the shortcuts as commands of their own.
@@ -153,30 +149,3 @@ def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, 
                 _load_handler(command).configure(parser)
                 leaves.append((group_name, name, parser))
     return root, leaves
-
-
-def print_help(group_name: str | None = None) -> None:
-    """Prints the commands of a group, or the top-level help."""
-    if group_name is not None:
-        group = GROUPS[group_name]
-        commands = {name: command.help for name, command in group.listed.items()} | _subgroups(group_name)
-        lines = [f"Usage: orch {group_name} COMMAND", "", group.help, "", "Commands:", *_entries(commands)]
-        lines += ["", f"Run `orch {group_name} COMMAND --help` for more."]
-    else:
-        common = {
-            command.shortcuts[0]: command.help
-            for group in GROUPS.values()
-            for command in group.commands.values()
-            if command.common
-        }
-        common = {"status": "", "explain": ""} | common  # these come first, as the place to start
-        groups = _subgroups()
-        lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "An orchestrator for small clusters.", ""]
-        lines += ["Common commands:", *_entries(common), "", "Management commands:", *_entries(groups)]
-        lines += ["", "Run `orch COMMAND --help` for more. ORCH_HOST selects a manager; ORCH_DEBUG=1 shows tracebacks."]
-    print("\n".join(lines))
-
-
-def _entries(table: Mapping[str, str]) -> list[str]:
-    width = max(map(len, table))
-    return [f"  {name:<{width}}  {text}" for name, text in table.items()]

@@ -7,6 +7,7 @@ import os
 from typing import Any, NoReturn
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.help import example_lines
 from orch_cli.substitutes import RENAMED_FLAGS, SUBSTITUTES
 from orch_support.text import parse_boolean
 
@@ -70,6 +71,11 @@ class Parser(argparse.ArgumentParser):
         first = self._option_string_actions.get(word[:2])
         return first is not None and first.nargs == 0 and word[2:3].isalpha()
 
+    def format_help(self) -> str:
+        """Returns the help, followed by the command's examples. They are not wrapped, so that they can be pasted."""
+        examples = "".join(f"  {line}\n" for line in example_lines(self._command))
+        return super().format_help() + (f"\nexamples:\n{examples}" if examples else "")
+
     def error(self, message: str) -> NoReturn:
         """Raises `UsageError` instead of exiting."""
         raise UsageError(
@@ -99,7 +105,7 @@ def global_parser() -> Parser:
         "--stale",
         action="store_true",
         default=os.environ.get("ORCH_STALE", "") not in ("", "0"),
-        help="read a manager's local state, even without a leader",
+        help="read a manager's own copy of the state, which may be outdated but needs no leader",
     )
     parser.add_argument("-v", "--version", action="store_true", help="show the client version")
     parser.add_argument("-h", "--help", action="store_true", help="list the commands")

@@ -259,7 +259,7 @@ _ROWS: Final = (
         "docker_api",
         "task.container.docker_api",
         Choice(**{role: role for role in API_ROLES}),
-        "read (default), deploy, admin: the role of a mounted `/var/run/docker.sock`",
+        "the role of a mounted `/var/run/docker.sock`: read (default), deploy or admin",
     ),
     Setting(
         "docker_api_prefix",
@@ -277,7 +277,7 @@ _ROWS: Final = (
         "proxy_protocol",
         "endpoint.proxy_protocol",
         Choice(v1=1, v2=2),
-        "v1, v2: passes the client address to tasks behind a published TCP port",
+        "the PROXY protocol, v1 or v2, passes the client address to tasks behind a published TCP port",
     ),
     Setting(
         "disconnect_grace",

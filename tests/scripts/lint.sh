@@ -24,6 +24,7 @@ check "references" python tools/check_references.py
 check "code blocks in guides" env PYTHONPATH=tests python -m support.docs.pages
 check "generated code" python tools/generate.py --check
 check "defaults page" python tools/defaults_page.py --check
+check "command pages" python tools/command_pages.py --check
 check "guarantees page" python tools/guarantees_page.py --check
 
 status=0

@@ -194,7 +194,7 @@ def _add_retention_options(parser: argparse.ArgumentParser) -> None:
         type=partial(_positive, parse_size_bytes),
         default=os.environ.get(KEEP_LOGS_SIZE_VARIABLE) or 0,
         metavar="SIZE",
-        help=f"how much of it to keep while the disk has room (default: {defaults.LOG_BUDGET_PERCENT} per cent of the "
+        help=f"maximum disk space for the output of tasks (default: {defaults.LOG_BUDGET_PERCENT} per cent of the "
         f"disk, at most {format_size_bytes(defaults.LOG_BUDGET_BYTES)}); also set by {KEEP_LOGS_SIZE_VARIABLE}",
     )
 
@@ -215,7 +215,10 @@ def _add_web_ui_options(parser: argparse.ArgumentParser) -> None:
     def address(text: str) -> Address | None:
         return None if text == "off" else _listen_address(text, defaults.WEB_UI_PORT)
 
-    text = f"where a manager serves the web UI (127.0.0.1:{defaults.WEB_UI_PORT}), or 'off'; only TLS off loopback"
+    text = (
+        f"address of a manager's web UI (default 127.0.0.1:{defaults.WEB_UI_PORT}), or 'off'; "
+        "any address but loopback uses TLS"
+    )
     add("--ui", "HOST[:PORT]", text, address, "127.0.0.1" if os.geteuid() == 0 else "off")
     add("--ui-url", "URL", "the address that browsers use, such as that of a proxy", _web_ui_url)
     add("--ui-cert", "FILE", "the web UI's TLS certificate (default: one from the cluster's CA)", str)
@@ -247,43 +250,57 @@ def denied_by_environment(environment: Mapping[str, str]) -> list[str]:
     return list(map(privileges.normalize, rules))
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="orchd", description="The orch node daemon.")
+def option_parser() -> argparse.ArgumentParser:
+    """Returns the parser of the options, whose defaults come from the environment."""
+    parser = argparse.ArgumentParser(prog="orchd", description="The daemon that runs on every node of an orch cluster.")
     parser.add_argument(
         "--state-dir",
+        metavar="DIR",
         type=Path,
         default=None,
-        help="directory for persistent state (/var/lib/orch; ~/.local/share/orch)",
+        help="directory for persistent state (default: /var/lib/orch, or ~/.local/share/orch if rootless)",
     )
     parser.add_argument(
         "--run-dir",
+        metavar="DIR",
         type=Path,
         default=None,
-        help="tmpfs directory for sockets and task records (/run/orch; $XDG_RUNTIME_DIR/orch)",
+        help="tmpfs directory for sockets and task records (default: /run/orch, or $XDG_RUNTIME_DIR/orch if rootless)",
     )
     parser.add_argument(
         "--btrfs-dir",
         type=lambda text: Path(text).absolute(),
         default=os.environ.get(BTRFS_DIR_VARIABLE) or None,
         metavar="DIR",
-        help="a directory on btrfs for volumes with snapshots or a standby (default: a file in the state directory); "
+        help="a directory on btrfs for volumes with snapshots or a standby (default: a loopback image in the state "
+        "directory); "
         f"also set by {BTRFS_DIR_VARIABLE}",
     )
     unit = os.environ.get(SCOPE_VARIABLE)
     scope = ContainerScope(unit) if unit else None
     parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
-    parser.add_argument("--cgroup-parent", help="parent cgroup for containers")
-    parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
-    parser.add_argument("--metrics-addr", dest="metrics_address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
+    parser.add_argument("--cgroup-parent", metavar="CGROUP", help="parent cgroup for containers")
+    parser.add_argument("--hostname", default=socket.gethostname(), help="name of the node (default: the host name)")
     parser.add_argument(
-        "--manager-metrics-addr", dest="manager_metrics_address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}"
+        "--metrics-addr",
+        dest="metrics_address",
+        default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}",
+        metavar="HOST:PORT",
+        help="address of the node's Prometheus metrics (default %(default)s); an empty value disables them",
+    )
+    parser.add_argument(
+        "--manager-metrics-addr",
+        dest="manager_metrics_address",
+        default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}",
+        metavar="HOST:PORT",
+        help="address of the manager's Prometheus metrics (default %(default)s); an empty value disables them",
     )
     parser.add_argument(
         "--advertise-addr",
         dest="advertise_address",
         default="",
         metavar="HOST[:PORT]",
-        help="address at which other nodes reach this one",
+        help="address at which other nodes reach this node",
     )
     listen = f"0.0.0.0:{defaults.MANAGER_PORT}"
     parser.add_argument(
@@ -291,7 +308,7 @@ def _parser() -> argparse.ArgumentParser:
         dest="listen_address",
         default=listen,
         metavar="HOST[:PORT]",
-        help="address to listen on when this node is a manager",
+        help="address to listen on when this node is a manager (default %(default)s)",
     )
     for name in ("metrics", "manager-metrics", "advertise", "listen"):  # the unit files of 0.2.0 have these spellings
         parser.add_argument(f"--{name}-address", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
@@ -308,8 +325,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--userns",
         action="store_true",
-        help=f"give every task a user namespace by default; `userns: false` is the privilege {privileges.HOST_USERNS}; "
-        f"also set by {USERNS_VARIABLE}=true",
+        help=f"give every task a user namespace by default; `userns: false` then needs the privilege "
+        f"{privileges.HOST_USERNS}; also set by {USERNS_VARIABLE}=true",
     )
     parser.add_argument(
         "--generic-resource",
@@ -325,7 +342,8 @@ def _parser() -> argparse.ArgumentParser:
         type=lambda text: tuple(filter(None, text.split(":"))),
         default=os.environ.get(CDI_DIRS_VARIABLE, ":".join(DEFAULT_DIRECTORIES)),
         metavar="DIR:DIR",
-        help=f"where GPUs and other devices are described (default %(default)s); also set by {CDI_DIRS_VARIABLE}",
+        help=f"directories with the CDI specifications of GPUs and other devices (default %(default)s); "
+        f"also set by {CDI_DIRS_VARIABLE}",
     )
     parser.add_argument(
         "--image-gc",
@@ -342,7 +360,8 @@ def _parser() -> argparse.ArgumentParser:
         type=_forwarding_mode,
         default=os.environ.get(FORWARDING_VARIABLE) or ForwardingMode.AUTO,
         metavar="MODE",
-        help="whose packets the host forwards: orch's 'own', or 'all' on a router; the default, 'auto', means 'own' "
+        help="which packets the host forwards: 'own' for only orch's, or 'all' if the host is also a router; "
+        "'auto' (default) means 'own' "
         f"if orch has turned forwarding on; also set by {FORWARDING_VARIABLE}",
     )
     parser.add_argument(
@@ -350,12 +369,18 @@ def _parser() -> argparse.ArgumentParser:
         type=_subnets,
         default=os.environ.get(LOCAL_CLIENTS_VARIABLE, ""),
         metavar="CIDR,CIDR",
-        help=f"further clients that may use routes in .localhost and .internal; also set by {LOCAL_CLIENTS_VARIABLE}",
+        help=f"additional client subnets that may reach routes under .localhost and .internal; "
+        f"also set by {LOCAL_CLIENTS_VARIABLE}",
     )
     _add_retention_options(parser)
     _add_docker_options(parser)
     _add_web_ui_options(parser)
-    parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
+    parser.add_argument(
+        "--log-level",
+        default="info",
+        choices=("debug", "info", "warning", "error"),
+        help="lowest level that the daemon logs (default %(default)s)",
+    )
     # Internal: the rootless parent process passes this to the orchd inside the namespaces.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
     return parser
@@ -363,7 +388,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def read_options(arguments: list[str]) -> DaemonOptions:
     """Parses the command line."""
-    parser = _parser()
+    parser = option_parser()
     values = vars(parser.parse_args(arguments))
     try:
         values["generic_resources"] = parse_offers(values["generic_resources"])

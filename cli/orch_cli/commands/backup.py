@@ -115,9 +115,9 @@ _BACKUPS: Final = Listing[SavedBackup](
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("volume", metavar="VOLUME", nargs="?", help="list all backups that the target has of it")
+    parser.add_argument("volume", metavar="VOLUME", nargs="?", help="list all backups of this volume")
     parser.add_argument("--state", action="store_true", help="list all backups of the cluster's state")
-    add_list_options(parser)
+    add_list_options(parser, quiet="volume names, or the times of backups")
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -150,7 +150,12 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_selection(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("volumes", metavar="VOLUME", nargs="*", help="default: everything that has backups")
+    parser.add_argument(
+        "volumes",
+        metavar="VOLUME",
+        nargs="*",
+        help="name of a volume (default: all volumes with x-orch.backup; for administrators also the state and images)",
+    )
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
 
 
@@ -188,7 +193,7 @@ async def _follow(arguments: argparse.Namespace, *, is_check: bool) -> int:
 
 
 def _configure_resume(parser: argparse.ArgumentParser) -> None:
-    text = "resume even if another cluster has written to the target; only if that cluster is gone for good"
+    text = "resume even if another cluster has written to the target; that cluster must be permanently gone"
     parser.add_argument("-f", "--force", action="store_true", help=text)
 
 

@@ -16,7 +16,7 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
         ("--ca-file", "for S3: the certificate of a private CA"),
         ("--ssh-key", "for SFTP: a private key without a passphrase"),
         ("--known-hosts", "for SFTP: the server's keys, as ssh-keyscan prints them"),
-        ("--key-file", "the recovery key of the backups that the target has; - reads it from standard input"),
+        ("--key-file", "file with the recovery key, if the target already has backups; - reads it from standard input"),
     ):
         parser.add_argument(flag, default="", metavar="FILE", help=text)
 

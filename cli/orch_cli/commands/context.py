@@ -7,6 +7,7 @@ import dataclasses
 import os
 import shlex
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -89,7 +90,7 @@ def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_create(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("name", metavar="NAME", help="name of the new context")
     parser.add_argument(
         "--endpoint",
         action="append",
@@ -101,7 +102,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--cert-file", metavar="FILE", help="user certificate (PEM)")
     parser.add_argument("--key-file", metavar="FILE", help="private key (PEM)")
     parser.add_argument("--ca-file", metavar="FILE", help="root certificate of the cluster (PEM)")
-    parser.add_argument("--description", default="", metavar="TEXT")
+    parser.add_argument("--description", default="", metavar="TEXT", help="text that `orch context ls` shows")
 
 
 def _run_create(arguments: argparse.Namespace) -> int:
@@ -157,7 +158,7 @@ def _run_import(arguments: argparse.Namespace) -> int:
 
 
 def _configure_name(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("name", metavar="NAME", help="name of the context")
 
 
 def _run_use(arguments: argparse.Namespace) -> int:
@@ -170,7 +171,7 @@ def _run_use(arguments: argparse.Namespace) -> int:
 
 
 def _configure_names(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", metavar="NAME", nargs="+")
+    parser.add_argument("names", metavar="NAME", nargs="+", help="name of a context")
 
 
 def _run_rm(arguments: argparse.Namespace) -> int:
@@ -217,7 +218,7 @@ def _run_inspect(arguments: argparse.Namespace) -> int:
 
 
 def _configure_export(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("name", metavar="NAME", help="name of the context")
     parser.add_argument(
         "file", metavar="FILE", nargs="?", default="", help="output file, or - for stdout (default: NAME.orch-context)"
     )
@@ -230,10 +231,12 @@ def _run_export(arguments: argparse.Namespace) -> int:
 
 
 def _configure_docker_env(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("name", metavar="NAME", help="name of the context")
     where = "where to write ca.pem, cert.pem and key.pem; not needed for an ssh context"
     parser.add_argument("directory", metavar="DIRECTORY", type=Path, nargs="?", help=where)
-    parser.add_argument("--port", type=int, help="the port of orchd --docker-tls, if it is not the default")
+    parser.add_argument(
+        "--port", type=int, help="port that the managers' `orchd --docker-tls` listens on, if it is not the default"
+    )
     parser.add_argument("--replace", action="store_true", help="overwrite other certificates in the directory")
 
 
@@ -284,7 +287,7 @@ def _configure_dial_stdio(parser: argparse.ArgumentParser) -> None:
 
 DIAL_STDIO: Final = CommandHandler(_configure_dial_stdio, lambda given: dial_stdio(given.host, daemon=given.daemon))
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="names"), _run_ls)
 USE: Final = CommandHandler(_configure_name, _run_use)
 RM: Final = CommandHandler(_configure_names, _run_rm)
 INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)

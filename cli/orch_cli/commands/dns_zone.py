@@ -38,12 +38,14 @@ def _zone(text: str) -> str:
 
 
 def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
-    parser.add_argument("zone", metavar="ZONE", type=_zone, help="a domain, which includes all names below it")
+    parser.add_argument(
+        "zone", metavar="ZONE", type=_zone, help="domain name of the zone, which includes all its subdomains"
+    )
     parser.add_argument(
         "--provider",
         required=is_new,
         help="a provider of dns-lexicon, such as cloudflare, hetzner or ddns (RFC 2136); "
-        "or cname, if CNAMEs lead the challenges into another zone",
+        "or cname, if CNAMEs delegate the challenges to another zone",
     )
     parser.add_argument(
         "--env-file",
@@ -58,7 +60,9 @@ def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> Non
         metavar="ADDRESS",
         help="a resolver that sees the zone as the CA does, if the managers see a private copy (repeatable)",
     )
-    parser.epilog = "The providers: https://dns-lexicon.github.io/dns-lexicon/configuration_reference.html"
+    parser.epilog = (
+        "Providers and their options: https://dns-lexicon.github.io/dns-lexicon/configuration_reference.html"
+    )
     if not is_new:
         parser.epilog += (
             ". The credentials are always replaced. The provider and the resolvers stay unless you give them; "
@@ -108,5 +112,5 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 CREATE: Final = CommandHandler(partial(_configure_settings, is_new=True), partial(_run_save, is_new=True))
 UPDATE: Final = CommandHandler(partial(_configure_settings, is_new=False), partial(_run_save, is_new=False))
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="zone names"), _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

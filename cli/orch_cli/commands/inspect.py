@@ -217,7 +217,7 @@ def _handler(metavar: str, text: str = "name, ID or ID prefix", *, on_nodes: boo
 
 def _configure_any(parser: argparse.ArgumentParser) -> None:
     BY_NAME.configure(parser)
-    parser.add_argument("--type", choices=(*KINDS, "task"), help="only this kind of object")
+    parser.add_argument("--type", choices=(*KINDS, "task"), help="look only for this kind of object")
 
 
 ANY: Final = CommandHandler(_configure_any, _run)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from contextlib import aclosing
+from functools import partial
 from typing import Final, NamedTuple
 
 import orch
@@ -96,7 +97,7 @@ _RUNS: Final = Listing[_ListedRun](
 def _configure_history(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="SERVICE", help="name, ID or ID prefix of a job")
     parser.add_argument("--logs", type=int, metavar="RUN", help="print the output of this run instead")
-    add_list_options(parser)
+    add_list_options(parser, quiet="run numbers")
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
@@ -164,6 +165,6 @@ async def _run_run(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="names"), _run_ls)
 RUN: Final = CommandHandler(_configure_run, _run_run)
 HISTORY: Final = CommandHandler(_configure_history, _run_history)

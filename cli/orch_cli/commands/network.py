@@ -62,7 +62,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_create(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("name", metavar="NAME", help="name of the new network")
     parser.add_argument(
         "-d",
         "--driver",
@@ -93,7 +93,9 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         "--aux-address", action="append", default=[], metavar="NAME=ADDRESS", help="exclude an address from allocation"
     )
     parser.add_argument("--internal", action="store_true", help="block traffic to external networks")
-    parser.add_argument("--attachable", action="store_true", help="let containers from orch run join it")
+    parser.add_argument(
+        "--attachable", action="store_true", help="let standalone containers (`orch run`) join the network"
+    )
     parser.add_argument("--label", action="append", default=[], metavar="NAME=VALUE", help="set a label (repeatable)")
     parser.add_argument(
         "-o",
@@ -179,7 +181,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)  # Docker's, to skip its question
     add_prune_filter_option(parser, PRUNE_FILTERS)
 
 

@@ -20,6 +20,7 @@ from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_
 from orch_cli.output.transfers import print_volumes, transfer_display
 from orch_cli.output.units import format_memory
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_docker.filters import Filters
 from orch_docker.list_filters import NODE_FILTERS, node_matches
 from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
@@ -71,9 +72,12 @@ NODES: Final = Listing[_ListedNode](
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = read_filters(arguments)
+    # In Docker, `label` means the labels of the daemon. orchd has none, so it means those of the node here.
+    labels = Filters({"node.label": filters.pop("label")}, NODE_FILTERS)
     async with connect(arguments) as cluster:
-        nodes = [node for node in await cluster.nodes.list() if node_matches(filters, node)]
+        nodes = await cluster.nodes.list()
         info = await cluster.cluster.info()
+    nodes = [node for node in nodes if node_matches(filters, node) and node_matches(labels, node)]
     rows = NODES.rows(_ListedNode(node, is_self=node.id == info.node_id) for node in nodes)
     listing = NODES.also_showing("Problems") if any(row["Problems"] for row in rows) else NODES
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Hostname"])), arguments)
@@ -81,7 +85,12 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NODE", nargs="*", help="default: this node")
+    parser.add_argument(
+        "references",
+        metavar="NODE",
+        nargs="*",
+        help="name, ID or ID prefix (default: the node of the manager that answers)",
+    )
     add_task_list_options(parser)
 
 
@@ -105,7 +114,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="NODE")
+    parser.add_argument("reference", metavar="NODE", help="name, ID, ID prefix or self")
     parser.add_argument(
         "--availability",
         choices=AVAILABILITIES,
@@ -119,7 +128,10 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
 
 def _add_force(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "-f", "--force", action="store_true", help="drain even if data in local volumes would be left behind"
+        "-f",
+        "--force",
+        action="store_true",
+        help="drain even if tasks would be separated from the data in their local volumes",
     )
 
 
@@ -214,7 +226,7 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
     force = "remove a node that is not down or has data, or a manager that cannot be demoted"
     parser.add_argument("-f", "--force", action="store_true", help=force)
-    rejoin = "keep its volumes and labels for the next host that joins under its name; replaces the workers' token"
+    rejoin = "keep the node's volumes and labels for the next host that joins with its name; rotates the worker token"
     parser.add_argument("--rejoin", action="store_true", help=rejoin)
 
 

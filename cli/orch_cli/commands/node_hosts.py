@@ -46,8 +46,15 @@ async def _succeeds(step: Awaitable[None]) -> bool:
 
 
 def _configure_add(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("destinations", metavar="[USER@]HOST[:PORT]", nargs="+", help="root, or a user with sudo")
-    parser.add_argument("--role", choices=("worker", "manager"), default="worker", help="default: worker")
+    parser.add_argument(
+        "destinations",
+        metavar="[USER@]HOST[:PORT]",
+        nargs="+",
+        help="host to install orch on; USER must be root or able to use sudo",
+    )
+    parser.add_argument(
+        "--role", choices=("worker", "manager"), default="worker", help="role of the new nodes (default: worker)"
+    )
     add_availability(parser)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from functools import partial
 from typing import Final
 
 from orch import Severity
@@ -51,21 +52,27 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "url",
         metavar="URL",
-        help="a webhook's https:// URL, or one of Apprise such as mailtos://, slack:// or ntfys://; - reads it from "
+        help="a webhook's https:// URL, or an Apprise URL such as mailtos://, slack:// or ntfys://; - reads it from "
         "standard input",
     )
-    parser.add_argument("--name", default="", help="name of the receiver (default: its kind)")
+    parser.add_argument("--name", default="", help="name of the receiver (default: the kind of URL)")
     parser.add_argument(
-        "--stack", action="append", default=[], metavar="NAME", help="only the problems of a stack (repeatable)"
+        "--stack",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="report only the problems of this stack (repeatable)",
     )
     parser.add_argument(
         "--severity",
         choices=("warning", "critical"),
         default="warning",
-        help="only problems that are at least this bad (default: warning)",
+        help="lowest severity to report (default: warning)",
     )
     parser.add_argument(
-        "--heartbeat", action="store_true", help="send no messages, but request the URL every minute for a monitor"
+        "--heartbeat",
+        action="store_true",
+        help="instead of sending messages, request the URL every minute, for an uptime monitor",
     )
 
 
@@ -120,6 +127,6 @@ async def _run_test(arguments: argparse.Namespace) -> int:
 
 
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="names"), _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 TEST: Final = CommandHandler(_configure_test, _run_test)

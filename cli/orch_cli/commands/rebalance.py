@@ -15,7 +15,12 @@ from orch_support.text import counted
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("targets", metavar="SERVICE|STACK", nargs="*", help="what may move (default: all services)")
+    parser.add_argument(
+        "targets",
+        metavar="SERVICE|STACK",
+        nargs="*",
+        help="services or stacks whose tasks may move (default: all services)",
+    )
     parser.add_argument("--dry-run", action="store_true", help="show the moves without making them")
     add_wait_options(parser, "the moves to finish")
 

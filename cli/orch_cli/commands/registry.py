@@ -6,6 +6,7 @@ import argparse
 import getpass
 import sys
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any, Final
 
 from orch_cli.connection import connect
@@ -110,4 +111,4 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 LOGIN: Final = CommandHandler(_configure_login, _run_login)
 LOGOUT: Final = CommandHandler(_configure_logout, _run_logout)
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="registry names"), _run_ls)

@@ -98,6 +98,12 @@ def _configure_ca(parser: argparse.ArgumentParser) -> None:
 
 
 LS: Final = CommandHandler(
-    partial(add_list_options, no_trunc=True, filters=filter_keys("host", "label", "service", "stack")), _run_ls
+    partial(
+        add_list_options,
+        quiet="hosts and paths",
+        no_trunc=True,
+        filters=filter_keys("host", "label", "service", "stack"),
+    ),
+    _run_ls,
 )
 CA: Final = CommandHandler(_configure_ca, _run_ca)

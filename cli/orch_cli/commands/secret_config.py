@@ -54,7 +54,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_create(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("name", metavar="NAME", help="the name by which services refer to it")
     parser.add_argument("file", metavar="FILE", nargs="?", default="-", help="file with the data (default: stdin)")
     parser.add_argument(
         "-l", "--label", action="append", default=[], metavar="NAME=VALUE", help="set a label (repeatable)"

@@ -38,7 +38,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="SERVICE", nargs="+")
+    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
     add_task_list_options(parser)
 
 
@@ -76,7 +76,9 @@ async def _note_canary(cluster: orch.Client, service: Service) -> None:
 
 
 def _configure_scale(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("scales", metavar="SERVICE=REPLICAS", nargs="+")
+    parser.add_argument(
+        "scales", metavar="SERVICE=REPLICAS", nargs="+", help="a service and its new number of replicas"
+    )
     add_wait_options(parser)
 
 

@@ -82,7 +82,11 @@ async def _canary_tables(cluster: orch.Client, snapshot: orch.Snapshot, stack: s
 
 
 def _configure_explain(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="SERVICE|TASK|NODE|STACK", help="a name or ID, also of one that is gone")
+    parser.add_argument(
+        "reference",
+        metavar="SERVICE|TASK|NODE|STACK",
+        help="name or ID of the object, which may already have been removed",
+    )
     add_json_option(parser)
 
 

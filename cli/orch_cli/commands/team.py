@@ -36,27 +36,48 @@ class _ListOption(NamedTuple):
 
 _LISTS: Final = (
     _ListOption(
-        "allow", "privileges", "PRIVILEGE", "allow a directory (bind:/srv/shop) or a privilege (gpus)", normalize
+        "allow",
+        "privileges",
+        "PRIVILEGE",
+        "allow a privilege, such as gpus, or bind:/srv/shop for bind mounts of a directory",
+        normalize,
     ),
-    _ListOption("domain", "domains", "DOMAIN", "allow routes for a host, or for all below '*.example.com'", parse_host),
-    _ListOption("network", "networks", "NETWORK", "let its services join another owner's network"),
-    _ListOption("constraint", "constraints", "CONSTRAINT", "keep its tasks and builds to nodes (node.role==worker)"),
+    _ListOption(
+        "domain", "domains", "DOMAIN", "allow routes for a host, or for all subdomains with '*.example.com'", parse_host
+    ),
+    _ListOption("network", "networks", "NETWORK", "let the team's services join a network that the team does not own"),
+    _ListOption(
+        "constraint",
+        "constraints",
+        "CONSTRAINT",
+        "restrict the team's tasks and builds to some nodes, as in node.role==worker",
+    ),
 )
 
 
 def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
     if not is_new:
         parser.epilog = "Settings that you leave out stay as they are."
-    parser.add_argument("name", metavar="TEAM", help="its stacks are named TEAM, TEAM-* and TEAM_*")
+    parser.add_argument(
+        "name", metavar="TEAM", help="name of the team; its stacks must be named TEAM, TEAM-* or TEAM_*"
+    )
     for option in _LISTS:
         repeatable = partial(parser.add_argument, action="append", default=[], metavar=option.metavar)
         repeatable(f"--{option.name}", help=f"{option.help}; repeatable")
         if not is_new:
-            repeatable(f"--{option.name}-rm", help=f"undo --{option.name}")
-    parser.add_argument("--ports", metavar="LIST", help=f"all ports that it may publish (443,8000-8099), or {_DEFAULT}")
-    parser.add_argument("--tasks", metavar="COUNT", help=f"total number of tasks, or {UNLIMITED}")
-    parser.add_argument("--memory", metavar="SIZE", help=f"total of their memory limits (8G), or {UNLIMITED}")
-    parser.add_argument("--adopt", action="store_true", help="give it the existing objects that have its names")
+            repeatable(f"--{option.name}-rm", help=f"remove a value that --{option.name} added; repeatable")
+    parser.add_argument(
+        "--ports", metavar="LIST", help=f"all ports that the team may publish, such as 443,8000-8099, or {_DEFAULT}"
+    )
+    parser.add_argument("--tasks", metavar="COUNT", help=f"quota for the number of tasks, or {UNLIMITED}")
+    parser.add_argument(
+        "--memory", metavar="SIZE", help=f"quota for the sum of the tasks' memory limits, such as 8G, or {UNLIMITED}"
+    )
+    parser.add_argument(
+        "--adopt",
+        action="store_true",
+        help="transfer existing stacks and other objects with matching names to the team",
+    )
     parser.add_argument(
         "--except",
         dest="kept",
@@ -65,7 +86,12 @@ def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> Non
         metavar="STACK",
         help="with --adopt, leave this stack to the administrators; repeatable",
     )
-    parser.add_argument("-f", "--force", action="store_true", help="allow what makes its members administrators")
+    parser.add_argument(
+        "-f",
+        "--force",
+        action="store_true",
+        help="grant permissions even if they let the team's members become administrators",
+    )
 
 
 async def _run_save(arguments: argparse.Namespace, *, is_new: bool) -> int:
@@ -125,8 +151,13 @@ def _print_change(name: str, change: TeamChange, new_owner: str) -> None:
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", nargs="+", metavar="TEAM")
-    parser.add_argument("-f", "--force", action="store_true", help="give its stacks and services to the administrators")
+    parser.add_argument("names", nargs="+", metavar="TEAM", help="name of a team")
+    parser.add_argument(
+        "-f",
+        "--force",
+        action="store_true",
+        help="remove the team even if it has stacks or services, which pass to the administrators",
+    )
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -146,7 +177,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", nargs="+", metavar="TEAM")
+    parser.add_argument("names", nargs="+", metavar="TEAM", help="name of a team")
     parser.add_argument("-f", "--format", default="", help="json or a Go template, instead of text")
 
 
@@ -167,6 +198,6 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
 
 CREATE: Final = CommandHandler(partial(_configure_settings, is_new=True), partial(_run_save, is_new=True))
 UPDATE: Final = CommandHandler(partial(_configure_settings, is_new=False), partial(_run_save, is_new=False))
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="names"), _run_ls)
 INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

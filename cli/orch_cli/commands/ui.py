@@ -30,7 +30,12 @@ _OPEN_AND_REMOVE: Final = '"$1" -I -m webbrowser "$2" & sleep 30; rm -f "$0"'
 def _configure(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "If this machine cannot reach a manager's web UI, the command serves it, as with --local."
     parser.add_argument("--local", action="store_true", help="serve the web UI on this machine until interrupted")
-    parser.add_argument("--port", type=int, default=0, help="port to serve it on; implies --local (default: any)")
+    parser.add_argument(
+        "--port",
+        type=int,
+        default=0,
+        help="local port to serve the web UI on; implies --local (default: any free port)",
+    )
     parser.add_argument("--no-browser", action="store_true", help="only print the address")
     parser.add_argument("--user", default="", metavar="NAME", help="print an address that signs in another user")
 

@@ -50,13 +50,15 @@ def _configure_certificate(parser: argparse.ArgumentParser, *, is_new: bool) -> 
         "--role", choices=("admin", "deploy", "read"), help=f"role of the user (default: {default_role})"
     )
     parser.add_argument("--team", default="", metavar="TEAM", help="the user's team; required for the role deploy")
-    parser.add_argument("--lifetime", default="30d", metavar="DURATION", help="validity period (default: 30d)")
+    parser.add_argument(
+        "--lifetime", default="30d", metavar="DURATION", help="how long the certificate is valid (default: 30d)"
+    )
     parser.add_argument(
         "--endpoint",
         action="append",
         default=[],
         metavar="HOST[:PORT]",
-        help="manager address (repeatable)",
+        help="manager address to put in the context file (repeatable; default: those of all managers)",
     )
     parser.add_argument(
         "-o", "--output", default="", metavar="FILE", help="output file, or - for stdout (default: NAME.orch-context)"
@@ -134,7 +136,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", nargs="+", metavar="USER")
+    parser.add_argument("names", nargs="+", metavar="USER", help="name of a user")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -150,5 +152,5 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 CREATE: Final = CommandHandler(partial(_configure_certificate, is_new=True), partial(_run_issue, is_new=True))
 RENEW: Final = CommandHandler(partial(_configure_certificate, is_new=False), partial(_run_issue, is_new=False))
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="names"), _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -24,7 +24,7 @@ _TASKS_SHOWN: Final = 4
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
     add_node_filter(parser)
-    add_list_options(parser, filters=VOLUME_FILTERS)
+    add_list_options(parser, quiet="names", filters=VOLUME_FILTERS)
 
 
 def _shows_sizes(arguments: argparse.Namespace) -> bool:
@@ -88,7 +88,9 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_create(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", nargs="?", default="", help="default: a random name")
+    parser.add_argument(
+        "name", metavar="NAME", nargs="?", default="", help="name of the new volume (default: a random name)"
+    )
     parser.add_argument("-d", "--driver", default="local", help="volume driver (only local exists)")
     parser.add_argument("--label", action="append", default=[], metavar="NAME=VALUE", help="add a label")
     parser.add_argument(
@@ -120,7 +122,8 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 async def _run_prune(arguments: argparse.Namespace) -> int:
     only = read_prune_filter(arguments)
     if arguments.all and not arguments.yes:
-        data = f"the data of all unused volumes on {arguments.node or 'every node'}"
+        volumes = "the unused volumes that match the filter" if arguments.filter else "all unused volumes"
+        data = f"the data of {volumes} on {arguments.node or 'every node'}"
         if not ask(f"Delete {data}?", "nothing was removed", f"--all deletes {data}"):
             raise CliError("nothing was removed")
     async with connect(arguments) as cluster:
@@ -136,7 +139,7 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", metavar="NAME", nargs="+")
+    parser.add_argument("names", metavar="NAME", nargs="+", help="name of a volume")
     parser.add_argument("-f", "--force", action="store_true", help="ignore volumes that do not exist")
     add_node_filter(parser)
 

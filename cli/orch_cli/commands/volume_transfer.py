@@ -18,16 +18,16 @@ from orch_cli.questions import add_yes_option, ask
 
 
 def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
-    parser.add_argument("name", metavar="VOLUME")
+    parser.add_argument("name", metavar="VOLUME", help="name of the volume")
     if source:
-        text = "the node whose copy to use, if there are several"
+        text = "node to read from, if several nodes have a copy of the volume"
         parser.add_argument("--from", dest="source", default="", metavar="NODE", help=text)
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
 
 
 def _configure_export(parser: argparse.ArgumentParser) -> None:
     _add_common(parser)
-    parser.add_argument("file", metavar="FILE", nargs="?", default="", help="the same as --output")
+    parser.add_argument("file", metavar="FILE", nargs="?", default="", help="file to write, as with --output")
     parser.add_argument("-o", "--output", default="", metavar="FILE", help="file to write (default: stdout)")
 
 
@@ -46,10 +46,15 @@ async def _run_export(arguments: argparse.Namespace) -> int:
 def _configure_import(parser: argparse.ArgumentParser) -> None:
     _add_common(parser, source=False)
     parser.add_argument("file", metavar="FILE", nargs="?", default="", help="tar archive, which may be compressed")
-    parser.add_argument("-i", "--input", default="", metavar="FILE", help="the same as FILE (default: stdin)")
-    parser.add_argument("--node", default="", help="the node to write to (default: where the volume is)")
     parser.add_argument(
-        "--replaces", default="", metavar="NODE", help="with --node: the copy to replace, if there are several"
+        "-i", "--input", default="", metavar="FILE", help="archive to read, as with FILE (default: stdin)"
+    )
+    parser.add_argument("--node", default="", help="node to import to (default: the volume's node)")
+    parser.add_argument(
+        "--replaces",
+        default="",
+        metavar="NODE",
+        help="with --node: the node whose copy the import replaces, if several nodes have one",
     )
     parser.add_argument(
         "-f", "--force", action="store_true", help="replace existing data, and restart the tasks that use it"
@@ -74,8 +79,10 @@ async def _run_import(arguments: argparse.Namespace) -> int:
 
 def _configure_move(parser: argparse.ArgumentParser) -> None:
     _add_common(parser)
-    parser.add_argument("node", metavar="NODE", help="the node to move it to")
-    parser.add_argument("-f", "--force", action="store_true", help="replace data that the volume has on that node")
+    parser.add_argument("node", metavar="NODE", help="node to move the volume to")
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="overwrite an existing copy of the volume on that node"
+    )
 
 
 async def _run_move(arguments: argparse.Namespace) -> int:
@@ -91,12 +98,19 @@ async def _run_move(arguments: argparse.Namespace) -> int:
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
     _add_common(parser, source=False)
     parser.add_argument(
-        "--at", default="", metavar="TIME", help="use the last backup up to then, such as 2027-01-31T12:00:00Z or 3h"
+        "--at",
+        default="",
+        metavar="TIME",
+        help="use the last backup before this time, such as 2027-01-31T12:00:00Z, or 3h for three hours ago",
     )
     parser.add_argument(
-        "--as", dest="new_name", default="", metavar="NAME", help="fill a new volume, and leave this one as it is"
+        "--as",
+        dest="new_name",
+        default="",
+        metavar="NAME",
+        help="restore into a new volume with this name, and leave the original unchanged",
     )
-    parser.add_argument("--node", default="", help="the node to write to (default: where the volume is, if that is up)")
+    parser.add_argument("--node", default="", help="node to restore to (default: the volume's node, if it is up)")
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:

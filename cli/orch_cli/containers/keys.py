@@ -10,7 +10,9 @@ from orch_support.detach_keys import DEFAULT_KEYS, DetachKeys, parse_keys
 
 def add_detach_keys(parser: argparse.ArgumentParser) -> None:
     """Adds ``--detach-keys``, which `detach_keys_of` reads."""
-    parser.add_argument("--detach-keys", default=DEFAULT_KEYS, metavar="KEYS", help="key sequence for detaching")
+    parser.add_argument(
+        "--detach-keys", default=DEFAULT_KEYS, metavar="KEYS", help="key sequence that detaches from the container"
+    )
 
 
 def detach_keys_of(arguments: argparse.Namespace) -> DetachKeys:

@@ -22,14 +22,26 @@ def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) ->
         help=f"etcd endpoints that keep the state, or {EMBEDDED} for the managers' own disks"
         + ("" if required else " (default)"),
     )
-    parser.add_argument("--datastore-ca-file", default="", metavar="FILE", help="CA of etcd's server certificates")
+    parser.add_argument(
+        "--datastore-ca-file",
+        default="",
+        metavar="FILE",
+        help="CA of etcd's server certificates (default: the system's CAs)",
+    )
     add_client_certificate(parser)
-    parser.add_argument("--datastore-prefix", default="", metavar="PREFIX", help="prefix of the keys (default: /orch/)")
+    parser.add_argument(
+        "--datastore-prefix",
+        default="",
+        metavar="PREFIX",
+        help="prefix of the cluster's keys in etcd (default: /orch/)",
+    )
     parser.add_argument(
         "--datastore-compaction", choices=("on", "off"), help="whether orch compacts etcd's history (default: on)"
     )
     parser.add_argument(
-        "--datastore-overwrite", action="store_true", help="replace the state of a former cluster at the prefix"
+        "--datastore-overwrite",
+        action="store_true",
+        help="overwrite the state of a former cluster at the prefix; refused while one of its managers runs",
     )
 
 

@@ -12,7 +12,7 @@ from orch_proto.node_pb2 import PruneFilter
 
 def add_filter_option(parser: argparse.ArgumentParser, keys: FilterKeys) -> None:
     """Adds ``-f`` and ``--filter`` to a list. `read_filters` returns their values."""
-    _add(parser, keys, ("-f", "--filter"), "list only what matches")
+    _add(parser, keys, ("-f", "--filter"), "show only what matches")
 
 
 def add_prune_filter_option(parser: argparse.ArgumentParser, keys: FilterKeys) -> None:

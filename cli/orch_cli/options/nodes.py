@@ -28,12 +28,14 @@ def addresses(arguments: argparse.Namespace) -> dict[str, str]:
 
 def add_node_filter(parser: argparse.ArgumentParser) -> None:
     """Adds ``--node`` to a command that otherwise asks all nodes."""
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    parser.add_argument("--node", default="", metavar="NODE", help="use only this node (default: all nodes)")
 
 
 def add_target_node(parser: argparse.ArgumentParser) -> None:
     """Adds ``--node`` to a command that acts on one node."""
-    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    parser.add_argument(
+        "--node", default="", metavar="NODE", help="node to use (default: the node of the manager that answers)"
+    )
 
 
 def add_availability(parser: argparse.ArgumentParser) -> None:

@@ -20,7 +20,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         "words",
         nargs="*",
         metavar="FILE|STACK",
-        help="stack file (default: COMPOSE_FILE, stack.yml or compose.yaml); with -c, the stack name, as in Docker",
+        help="stack file (default: $COMPOSE_FILE, stack.yml or compose.yaml); with -c, the stack name, as in Docker",
     )
     parser.add_argument(
         "-c",
@@ -34,7 +34,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         "--stack",
         default="",
         metavar="NAME",
-        help="the stack's name; default: `name:` in the file, else shop for shop.yml, or the directory for stack.yml",
+        help="name of the stack (default: `name:` in the file, or else the name of the file or of its directory)",
     )
     parser.add_argument(
         "--env-file",
@@ -89,8 +89,8 @@ def read_files(
 def add_lookup_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options that `stack_name` reads."""
     repeatable = partial(parser.add_argument, action="append", default=[], metavar="FILE")
-    repeatable("-c", "--compose-file", help="without a name: the stack file to take the name from")
-    repeatable("--env-file", help="without a name: variables for that file (default: .env next to the file)")
+    repeatable("-c", "--compose-file", help="stack file to take the stack's name from, if no name is given")
+    repeatable("--env-file", help="variables for interpolating the stack file (default: .env next to the file)")
 
 
 def stack_name(arguments: argparse.Namespace, word: str = "") -> str:

@@ -33,7 +33,12 @@ def chosen_template(text: str) -> Template | None:
 def add_inspect_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options that `print_inspected` reads."""
     style = parser.add_mutually_exclusive_group()
-    style.add_argument("-f", "--format", default="", help="a Go template over Docker's fields, or json for all of them")
+    style.add_argument(
+        "-f",
+        "--format",
+        default="",
+        help="a Go template with the fields of `docker inspect`, or json to print all those fields",
+    )
     style.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
 
 

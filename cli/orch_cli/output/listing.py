@@ -66,15 +66,18 @@ class Listing(Generic[T]):
 
 
 def add_list_options(
-    parser: argparse.ArgumentParser, *, no_trunc: bool = False, filters: FilterKeys | None = None
+    parser: argparse.ArgumentParser, *, quiet: str = "IDs", no_trunc: bool = False, filters: FilterKeys | None = None
 ) -> None:
-    """Adds the options that all lists share, and ``--filter`` if the list has `filters`."""
+    """Adds the options that all lists share, and ``--filter`` if the list has `filters`. ``-q`` prints `quiet`."""
     parser.add_argument(
-        "--format", metavar="FORMAT", default="table", help='table, json, "table {{.Name}}" or "{{.Name}}"'
+        "--format",
+        metavar="FORMAT",
+        default="table",
+        help='table (default), json, or a Go template, such as "{{.Name}}" or "table {{.Name}}"',
     )
-    parser.add_argument("-q", "--quiet", action="store_true", help="print only IDs")
+    parser.add_argument("-q", "--quiet", action="store_true", help=f"print only {quiet}")
     if no_trunc:
-        parser.add_argument("--no-trunc", action="store_true", help="show IDs and errors in full")
+        parser.add_argument("--no-trunc", action="store_true", help="do not truncate IDs, errors or other long values")
     if filters:
         add_filter_option(parser, filters)
 

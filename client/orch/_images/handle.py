@@ -78,7 +78,7 @@ class Images:
 
         Args:
             reference: a name or ID.
-            force: remove the image even if stopped tasks use it.
+            force: untag an image that a task or container uses, or remove by ID an image with several names.
             node: only this node.
 
         Raises:

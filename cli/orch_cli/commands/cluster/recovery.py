@@ -120,11 +120,11 @@ async def _run_save(arguments: argparse.Namespace) -> int:
 
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch backup save")
-    text = "a backup target, which also has images and volumes; asks for the recovery key"
+    text = "restore from this backup target, including images and volumes; asks for the recovery key"
     parser.add_argument("--from", dest="target", metavar="TARGET", help=text)
-    text = "with --from: keep the old nodes and their volumes, because only the managers are lost"
+    text = "with --from: keep the old nodes and their volumes; use it if only the managers were lost"
     parser.add_argument("--keep-nodes", action="store_true", help=text)
-    text = "with --from: use the last state up to then, such as 2027-01-31T12:00:00Z or 3h; volumes stay the newest"
+    text = "with --from: restore the state as of this time, such as 3h (ago); volumes still get their newest backup"
     parser.add_argument("--at", default="", metavar="TIME", help=text)
     add_target_options(parser)
     add_addresses(parser)

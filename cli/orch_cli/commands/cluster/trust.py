@@ -22,7 +22,12 @@ Root CA {state}:
 
 
 def _configure_token(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("role", choices=("worker", "manager"), metavar="worker|manager")
+    parser.add_argument(
+        "role",
+        choices=("worker", "manager"),
+        metavar="worker|manager",
+        help="the role of the nodes that join with the token",
+    )
     parser.add_argument("--rotate", action="store_true", help="replace the token and invalidate the old one")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only the token")
 

@@ -32,6 +32,7 @@ def _duration_ms(text: str) -> int:
 
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "Settings that you leave out stay as they are. The defaults are those of a new cluster."
     parser.add_argument("--name", help="name of the cluster, which notifications show")
     parser.add_argument(
         "--cert-expiry",
@@ -70,13 +71,17 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         help="ACME server that issues certificates (default: Let's Encrypt); with off, the local CA signs them",
     )
     routes.add_argument(
-        "--acme-ca-file", metavar="FILE", help="roots that sign the ACME server's own certificate (default: the host's)"
+        "--acme-ca-file", metavar="FILE", help="CA of the ACME server's own TLS certificate (default: the system's CAs)"
     )
     routes.add_argument("--acme-email", metavar="ADDRESS", help="contact address for the CA (default: none)")
     routes.add_argument(
         "--acme-eab-id", metavar="ID", help="key ID, if the CA requires an external account binding (default: none)"
     )
-    routes.add_argument("--acme-eab-key-file", metavar="FILE", help="its HMAC key; - reads it from standard input")
+    routes.add_argument(
+        "--acme-eab-key-file",
+        metavar="FILE",
+        help="HMAC key of the external account binding; - reads it from standard input",
+    )
     routes.add_argument(
         "--trusted-proxies",
         action="append",

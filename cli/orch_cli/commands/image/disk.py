@@ -77,7 +77,7 @@ IMAGE_USAGES: Final = Listing(
 def _configure_df(parser: argparse.ArgumentParser) -> None:
     add_node_filter(parser)
     parser.add_argument("-v", "--verbose", action="store_true", help="show the shared and unique size of each image")
-    add_list_options(parser)
+    add_list_options(parser, quiet="sizes, or image IDs with --verbose")
 
 
 async def _run_df(arguments: argparse.Namespace) -> int:

@@ -28,9 +28,9 @@ _HISTORY_COLUMNS: Final = Listing[Mapping[str, Any]](
 
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="IMAGE")
+    parser.add_argument("reference", metavar="IMAGE", help="name or ID of the image")
     parser.add_argument("--node", default="", metavar="NODE", help="node to use (default: any that has the image)")
-    add_list_options(parser, no_trunc=True)
+    add_list_options(parser, quiet="the instructions that created the layers", no_trunc=True)
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:

@@ -21,7 +21,9 @@ from orch_support.text import natural_key
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("repository", metavar="REPOSITORY[:TAG]", nargs="?", default="")
+    parser.add_argument(
+        "repository", metavar="REPOSITORY[:TAG]", nargs="?", default="", help="list only the images with this name"
+    )
     add_node_filter(parser)
     add_list_options(parser, no_trunc=True, filters=IMAGE_FILTERS)
 
@@ -47,8 +49,13 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="IMAGE", nargs="+")
-    parser.add_argument("-f", "--force", action="store_true", help="remove the image even if stopped tasks use it")
+    parser.add_argument("references", metavar="IMAGE", nargs="+", help="name or ID of an image")
+    parser.add_argument(
+        "-f",
+        "--force",
+        action="store_true",
+        help="untag an image that a task or container uses, or remove by ID an image with several names",
+    )
     add_node_filter(parser)
 
 
@@ -66,8 +73,8 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 def _configure_tag(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("source", metavar="IMAGE")
-    parser.add_argument("target", metavar="NAME[:TAG]")
+    parser.add_argument("source", metavar="IMAGE", help="name or ID of an existing image")
+    parser.add_argument("target", metavar="NAME[:TAG]", help="the name to add")
     add_node_filter(parser)
 
 

@@ -21,7 +21,7 @@ from orch_model.images.references import image_reference_problem
 
 
 def _configure_pull(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="NAME[:TAG|@DIGEST]")
+    parser.add_argument("reference", metavar="NAME[:TAG|@DIGEST]", help="image to pull")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only the image name")
     add_target_node(parser)
     parser.add_argument(
@@ -42,7 +42,7 @@ async def _run_pull(arguments: argparse.Namespace) -> int:
 
 
 def _configure_push(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="NAME[:TAG]")
+    parser.add_argument("reference", metavar="NAME[:TAG]", help="image to push")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only the image name")
     parser.add_argument("--node", default="", metavar="NODE", help="node to use (default: any that has the image)")
     parser.add_argument(
@@ -114,7 +114,7 @@ async def _run_load(arguments: argparse.Namespace) -> int:
 
 def _configure_import(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("archive", metavar="FILE", help="tar archive of a root file system, or - for stdin")
-    parser.add_argument("reference", metavar="REPOSITORY[:TAG]")
+    parser.add_argument("reference", metavar="REPOSITORY[:TAG]", help="name of the new image")
     parser.add_argument(
         "-c",
         "--change",

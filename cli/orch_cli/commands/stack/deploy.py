@@ -53,14 +53,19 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
         "--with-registry-auth", action="store_true", help="send the local docker login credentials to the nodes"
     )
     parser.add_argument(
-        "--resolve-image", choices=("always", "changed", "never"), default="always", help="when to resolve image tags"
+        "--resolve-image",
+        choices=("always", "changed", "never"),
+        default="always",
+        help="when to resolve tags to digests: always (default), only if the image's name has changed, or never",
     )
 
 
 def _add_grant_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options that let a stack have root-equivalent privileges without a question."""
-    parser.add_argument("--grant", action="store_true", help="grant the stack's root-equivalent privileges")
-    add_yes_option(parser, "granting them")
+    parser.add_argument(
+        "--grant", action="store_true", help="grant the root-equivalent privileges that the stack needs, without asking"
+    )
+    add_yes_option(parser, "granting root-equivalent privileges")
 
 
 def _configure_deploy(parser: argparse.ArgumentParser) -> None:
@@ -72,32 +77,42 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
     _add_grant_options(parser)
     parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
-    parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
+    parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
 
 
 def _configure_rollback(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
+    parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
     add_rollback_options(parser)
 
 
 def add_rollback_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options that `run_rollback` reads."""
     parser.add_argument(
-        "--to", type=release_number, default=0, metavar="RELEASE", help="default: the last successful release"
+        "--to",
+        type=release_number,
+        default=0,
+        metavar="RELEASE",
+        help="number of the release to restore (default: the last successful release)",
     )
-    parser.add_argument("--keep-secrets", action="store_true", help="keep the present content of the secrets")
+    parser.add_argument(
+        "--keep-secrets",
+        action="store_true",
+        help="keep the current values of the secrets instead of restoring the earlier ones",
+    )
     parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
-    parser.add_argument("-f", "--force", action="store_true", help="also restore an unsuccessful release")
+    parser.add_argument("-f", "--force", action="store_true", help="restore the release even if it was not successful")
     _add_grant_options(parser)
     add_wait_options(parser)
-    parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
+    parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
 
 
 def _configure_plan(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
-    parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
-    parser.add_argument("--build", action="store_true", help="as if deployed with --build")
-    parser.add_argument("-y", "--yes", "--grant", action="store_true", help="has no effect, because a plan never asks")
+    parser.add_argument("--prune", action="store_true", help="also show what `orch deploy --prune` would remove")
+    parser.add_argument(
+        "--build", action="store_true", help="assume that images are rebuilt, as with `orch deploy --build`"
+    )
+    parser.add_argument("-y", "--yes", "--grant", action="store_true", help=argparse.SUPPRESS)  # a plan never asks
     add_json_option(parser)
 
 

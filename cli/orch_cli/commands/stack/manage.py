@@ -70,7 +70,7 @@ async def _find(cluster: orch.Client, name: str) -> Stack | None:
 
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
+    parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
     add_task_list_options(parser)
 
 
@@ -93,7 +93,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 
 def _configure_services(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
+    parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
     add_list_options(parser, filters=SERVICE_FILTERS)
 
 
@@ -115,8 +115,10 @@ async def _run_services(arguments: argparse.Namespace) -> int:
 
 
 def _configure_stop_or_start(awaited: str, parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
-    parser.add_argument("services", metavar="SERVICE", nargs="*", help="default: all its services")
+    parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
+    parser.add_argument(
+        "services", metavar="SERVICE", nargs="*", help="name of a service in the stack (default: all its services)"
+    )
     add_wait_options(parser, awaited)
 
 
@@ -148,7 +150,7 @@ async def _follow_state_change(cluster: orch.Client, change: orch.StackStateChan
     return await waiter.wait(cluster, updates, f"the {noun} of the stack {name}", f"orch stack ps {name}", name)
 
 
-LS: Final = CommandHandler(add_list_options, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, quiet="names"), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
 STOP: Final = CommandHandler(partial(_configure_stop_or_start, "the tasks to exit"), _run_stop)

@@ -23,8 +23,8 @@ def release_number(text: str) -> int:
 
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
-    add_list_options(parser, no_trunc=True)
+    parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
+    add_list_options(parser, quiet="release numbers", no_trunc=True)
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
@@ -36,7 +36,7 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 
 
 def _configure_diff(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
+    parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
     for name, text in (("old", "the release that a rollback would restore"), ("new", "what runs now")):
         parser.add_argument(
             name, metavar=name.upper(), type=release_number, nargs="?", default=0, help=f"a release (default: {text})"

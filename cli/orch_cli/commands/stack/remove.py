@@ -21,7 +21,7 @@ from orch_support.text import counted
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stacks", metavar="STACK", nargs="+")
+    parser.add_argument("stacks", metavar="STACK", nargs="+", help="name or ID of a stack")
     _add_options(parser)
 
 
@@ -34,7 +34,10 @@ def _configure_down(parser: argparse.ArgumentParser) -> None:
 
 def _add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "-v", "--volumes", action="store_true", help="also delete its own volumes; lists them and asks first"
+        "-v",
+        "--volumes",
+        action="store_true",
+        help="also delete the stack's volumes and their data, after listing them and asking",
     )
     add_yes_option(parser, "deleting volumes")
     add_wait_options(parser, "the removal to finish")

@@ -15,7 +15,9 @@ from orch_proto.types_pb2 import NetworkAttachmentConfig
 
 def _configure_targets(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("network", metavar="NETWORK", help="name or ID of the network")
-    parser.add_argument("target", metavar="CONTAINER|SERVICE", help="a container from orch run, or a service to update")
+    parser.add_argument(
+        "target", metavar="CONTAINER|SERVICE", help="a standalone container, or a service, which is then updated"
+    )
 
 
 def _configure_connect(parser: argparse.ArgumentParser) -> None:

@@ -27,7 +27,7 @@ from orch_support.clock import now_unix_ms
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("services", metavar="SERVICE", nargs="*", help="list only the tasks of these services")
-    parser.add_argument("-a", "--all", action="store_true", help="include stopped tasks")
+    parser.add_argument("-a", "--all", action="store_true", help="also list tasks that have stopped or been replaced")
     add_task_list_options(parser, CONTAINER_FILTERS | filter_keys("stack"))
 
 

@@ -53,7 +53,7 @@ def _configure_top(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "target", metavar="SERVICE|TASK", help="task name (web.2), task ID, or a service for its first task"
     )
-    add_list_options(parser, no_trunc=True)
+    add_list_options(parser, quiet="process IDs", no_trunc=True)
 
 
 async def _run_top(arguments: argparse.Namespace) -> int:

@@ -19,10 +19,17 @@ from orch_model.services.port_checks import parse_port
 def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("target", metavar="SERVICE|TASK", help="service, task name (web.2), task ID or container")
     parser.add_argument(
-        "ports", metavar="[LOCAL:]PORT", nargs="+", help="the task's TCP port; LOCAL is the same, or 0 for a free one"
+        "ports",
+        metavar="[LOCAL:]PORT",
+        nargs="+",
+        help="TCP port of the task; the LOCAL port defaults to the same number, and 0 picks a free one",
     )
     parser.add_argument(
-        "--address", metavar="IP", type=ip_address, default="127.0.0.1", help="listen here (default: 127.0.0.1)"
+        "--address",
+        metavar="IP",
+        type=ip_address,
+        default="127.0.0.1",
+        help="local address to listen on (default: 127.0.0.1)",
     )
 
 

@@ -29,7 +29,9 @@ _MAX_SIGNALS: Final = 3
 def _configure_run(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--name", default="", help="the container's name, which is also its DNS name")
     parser.add_argument("--node", default="", help="run on this node (default: the scheduler chooses)")
-    parser.add_argument("--pull", choices=("missing", "always", "never"), default="", help="when to pull the image")
+    parser.add_argument(
+        "--pull", choices=("missing", "always", "never"), default="", help="when to pull the image (default: missing)"
+    )
     add_detach_keys(parser)
     add_run_options(parser)
 
@@ -97,11 +99,22 @@ async def _run_attached(container: orch.Container, process: orch.Process, keys: 
 
 
 def _configure_containers(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="CONTAINER", nargs="+", help="name or ID of a container from orch run")
+    parser.add_argument(
+        "references",
+        metavar="CONTAINER",
+        nargs="+",
+        help="name or ID of a standalone container, as created by `orch run`",
+    )
 
 
 def _configure_stop(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-t", "--timeout", type=int, metavar="SECONDS", help="time to wait before killing it")
+    parser.add_argument(
+        "-t",
+        "--timeout",
+        type=int,
+        metavar="SECONDS",
+        help="seconds to wait after the stop signal before killing the container",
+    )
     _configure_containers(parser)
 
 
@@ -127,7 +140,9 @@ async def _for_each_container(
 
 
 def _configure_rename(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="CONTAINER", help="name or ID of a container from orch run")
+    parser.add_argument(
+        "reference", metavar="CONTAINER", help="name or ID of a standalone container, as created by `orch run`"
+    )
     parser.add_argument("name", metavar="NEW_NAME", help="the new name, which is also its DNS name")
 
 

@@ -102,7 +102,7 @@ _CLEAR = "\x1b[H\x1b[J"
 
 def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("targets", metavar="SERVICE|TASK", nargs="*", help="names, IDs or ID prefixes")
-    parser.add_argument("--stack", default="", metavar="NAME", help="only the tasks of a stack")
+    parser.add_argument("--stack", default="", metavar="NAME", help="show only the tasks of this stack")
     parser.add_argument("--no-stream", action="store_true", help="print one sample and exit")
     parser.add_argument(
         "--since", default="", metavar="TIME", help="show averages and peaks since this time, such as 1h (at most 24h)"

@@ -37,7 +37,6 @@ def objects() -> dict[str, list[Any]]:
     networks[1].spec.driver = "bridge"
     services[0].spec.task.networks.add(target="first-id")
     nodes[0].role = NODE_ROLE_MANAGER
-    nodes[1].description.engine.labels["disk"] = "ssd"
     tasks = []
     for node, (name, labels) in zip(nodes, LABELS.items(), strict=True):
         node.description.hostname, node.status.state = name, NODE_STATE_READY
@@ -112,7 +111,7 @@ def shown(directory: Path, command: str, filters: str) -> str:
 @pytest.mark.parametrize(
     "command",
     [
-        *("service ls", "stack services shop", "secret ls", "config ls", "network ls", "volume ls"),
+        *("service ls", "stack services shop", "secret ls", "config ls", "network ls", "volume ls", "node ls"),
         *("ps -a", "service ps first-id", "stack ps shop", "node ps first-id"),
     ],
 )
@@ -131,7 +130,6 @@ def test_all_labels_and_any_name_must_match(tmp_path: Path, command: str) -> Non
         ("service ls", "id=fi", "first"),
         ("secret ls", "names=firs names=second", "second"),
         ("node ls", "node.label=keep", "first"),
-        ("node ls", "label=disk=ssd", "second"),
         ("node ls", "role=manager membership=accepted", "first"),
         ("network ls", "driver=bridge scope=local type=custom", "second"),
         ("network ls", "scope=swarm", "first"),
