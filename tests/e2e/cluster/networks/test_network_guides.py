@@ -1,4 +1,4 @@
-"""The guides for a floating address and for nodes behind NAT, with the files and commands that they show."""
+"""The guides for a floating IP and for nodes behind NAT, with the files and commands that they show."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def shell(node: NodeLayout, script: str) -> str:
 
 
 @pytest.mark.skipif(not shutil.which("keepalived"), reason="keepalived is missing (Debian: keepalived)")
-def test_a_floating_address_follows_the_nodes_that_serve(lab: Lab, tmp_path: Path) -> None:
+def test_a_floating_ip_follows_the_nodes_that_serve(lab: Lab, tmp_path: Path) -> None:
     """It leaves a node whose proxy stops, and one that loses its link. Routes and published ports answer at it."""
     playground = lab.playground
     lab.deploy("float", web=service("float.example.com") | {"ports": ["8080:8080"], "deploy": {"mode": "global"}})
     address = str(playground.layout.subnet[100])
     site = replace(lab.sites("float.example.com")[0], address=address)
     config = tmp_path / "keepalived.conf"
-    config.write_text(blocks("floating-address.md")[0].replace("192.0.2.100", address))
+    config.write_text(blocks("floating-ip.md")[0].replace("192.0.2.100", address))
     workers = playground.nodes[1:]
 
     def holders() -> list[NodeLayout]:
