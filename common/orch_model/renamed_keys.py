@@ -15,6 +15,7 @@ RENAMED_KEYS: Final = {
     "passwords": "basic_auth",
     "login": "forward_auth",
     "public": "public_paths",
+    "calm_period": "scale_down_delay",
 }
 
 

@@ -167,8 +167,8 @@ _AUTOSCALE: Final = Group(
     ),
     Part("tolerance", "tolerance", SHARE, "how far the usage may be from the target without a change; default: 10%"),
     Part(
-        "calm_period",
-        "calm_period_ms",
+        "scale_down_delay",
+        "scale_down_delay_ms",
         Text("DURATION", parse_duration_ms, format_duration_ms),  # unlike DURATION, it may be empty in a file
         "how long fewer replicas must have been enough before some stop; default: 5m",
     ),

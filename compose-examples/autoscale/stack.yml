@@ -18,4 +18,4 @@ services:
         min: 1
         max: 5
         requests: 5       # low enough for curl to reach; or cpu: 70%
-        calm_period: 30s  # the default is 5m
+        scale_down_delay: 30s  # the default is 5m

@@ -1716,7 +1716,7 @@ class AutoscaleStatus(_message.Message):
     """How often it has changed the replica count, and why it last did."""
     reason: _builtins.str
     short_since_unix_ms: _builtins.int
-    """Since when the maximum has been too low, if that is longer than the calm period. Otherwise 0."""
+    """Since when the maximum has been too low, if that is longer than the scale-down delay. Otherwise 0."""
     def __init__(
         self,
         *,

@@ -1013,7 +1013,7 @@ class AutoscaleConfig(_message.Message):
     CPU_SHARE_FIELD_NUMBER: _builtins.int
     REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
     TOLERANCE_FIELD_NUMBER: _builtins.int
-    CALM_PERIOD_MS_FIELD_NUMBER: _builtins.int
+    SCALE_DOWN_DELAY_MS_FIELD_NUMBER: _builtins.int
     min_replicas: _builtins.int
     max_replicas: _builtins.int
     cpu_share: _builtins.float
@@ -1022,7 +1022,7 @@ class AutoscaleConfig(_message.Message):
     """The target for each replica, over all routes of the service."""
     tolerance: _builtins.float
     """The share by which the usage may differ from the target without a change."""
-    calm_period_ms: _builtins.int
+    scale_down_delay_ms: _builtins.int
     """How long fewer replicas must have been enough before some are stopped."""
     def __init__(
         self,
@@ -1032,18 +1032,18 @@ class AutoscaleConfig(_message.Message):
         cpu_share: _builtins.float = ...,
         requests_per_second: _builtins.float = ...,
         tolerance: _builtins.float | None = ...,
-        calm_period_ms: _builtins.int | None = ...,
+        scale_down_delay_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_calm_period_ms", b"_calm_period_ms", "_tolerance", b"_tolerance", "calm_period_ms", b"calm_period_ms", "tolerance", b"tolerance"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_scale_down_delay_ms", b"_scale_down_delay_ms", "_tolerance", b"_tolerance", "scale_down_delay_ms", b"scale_down_delay_ms", "tolerance", b"tolerance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_calm_period_ms", b"_calm_period_ms", "_tolerance", b"_tolerance", "calm_period_ms", b"calm_period_ms", "cpu_share", b"cpu_share", "max_replicas", b"max_replicas", "min_replicas", b"min_replicas", "requests_per_second", b"requests_per_second", "tolerance", b"tolerance"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_scale_down_delay_ms", b"_scale_down_delay_ms", "_tolerance", b"_tolerance", "cpu_share", b"cpu_share", "max_replicas", b"max_replicas", "min_replicas", b"min_replicas", "requests_per_second", b"requests_per_second", "scale_down_delay_ms", b"scale_down_delay_ms", "tolerance", b"tolerance"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__calm_period_ms: _TypeAlias = _typing.Literal["calm_period_ms"]  # noqa: Y015
-    _WhichOneofArgType__calm_period_ms: _TypeAlias = _typing.Literal["_calm_period_ms", b"_calm_period_ms"]  # noqa: Y015
+    _WhichOneofReturnType__scale_down_delay_ms: _TypeAlias = _typing.Literal["scale_down_delay_ms"]  # noqa: Y015
+    _WhichOneofArgType__scale_down_delay_ms: _TypeAlias = _typing.Literal["_scale_down_delay_ms", b"_scale_down_delay_ms"]  # noqa: Y015
     _WhichOneofReturnType__tolerance: _TypeAlias = _typing.Literal["tolerance"]  # noqa: Y015
     _WhichOneofArgType__tolerance: _TypeAlias = _typing.Literal["_tolerance", b"_tolerance"]  # noqa: Y015
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__calm_period_ms) -> _WhichOneofReturnType__calm_period_ms | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scale_down_delay_ms) -> _WhichOneofReturnType__scale_down_delay_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tolerance) -> _WhichOneofReturnType__tolerance | None: ...
 

@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.playground_setup import bench_playground
-from support.cluster.autoscale_run import CALM_S, TARGET, Run, record
+from support.cluster.autoscale_run import DELAY_S, TARGET, Run, record
 from support.cluster.route_lab import route_lab
 
 
@@ -32,7 +32,7 @@ def draw(run: Run, output: str) -> None:
     axes.set(xlabel="Seconds", ylabel="Requests per second", xlim=(0, points[-1].at_s), ylim=(0, 6 * TARGET))
     axes.secondary_yaxis("right", (lambda rate: rate / TARGET, lambda count: count * TARGET)).set_ylabel("Replicas")
     summary = f"{len(run.failures)} of {points[-1].requests:,} requests failed"
-    axes.set_title(f"requests: {TARGET}, calm_period: {CALM_S}s; {summary}", fontsize=11)
+    axes.set_title(f"requests: {TARGET}, scale_down_delay: {DELAY_S}s; {summary}", fontsize=11)
     axes.grid(alpha=0.3)
     axes.legend(loc="upper left", frameon=False)
     with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "orch"}):

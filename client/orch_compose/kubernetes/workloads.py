@@ -17,7 +17,7 @@ from orch_proto.specs_pb2 import AutoscaleConfig, ServiceSpec
 _CONCURRENCY: Final = {types.OVERLAP_SKIP: "Forbid", types.OVERLAP_QUEUE: "Forbid", types.OVERLAP_REPLACE: "Replace"}
 #: What Kubernetes's cron lacks: the last day, the last or nth weekday, and 7 for Sunday.
 _OWN_CRON: Final = re.compile(r"(?<![A-Z])L|#|7\S*$", re.IGNORECASE)
-_LONGEST_CALM_S: Final = 3600
+_LONGEST_SCALE_DOWN_DELAY_S: Final = 3600
 
 
 def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited: bool) -> list[str]:
@@ -113,7 +113,7 @@ def _cron_job(out: Translation, spec: ServiceSpec, job: Table) -> Table:
 def _add_autoscaler(out: Translation, autoscale: AutoscaleConfig, name: str, cores: float) -> None:
     """The target is an amount of CPU, because Kubernetes takes a percentage only of a reservation."""
     target = {"type": "AverageValue", "averageValue": f"{max(1, round(1000 * cores * take(autoscale, 'cpu_share')))}m"}
-    calm_s = seconds(take(autoscale, "calm_period_ms", defaults.AUTOSCALE_CALM_PERIOD_MS))
+    delay_s = seconds(take(autoscale, "scale_down_delay_ms", defaults.AUTOSCALE_SCALE_DOWN_DELAY_MS))
     body = {
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": name},
         "minReplicas": take(autoscale, "min_replicas"),
@@ -121,6 +121,6 @@ def _add_autoscaler(out: Translation, autoscale: AutoscaleConfig, name: str, cor
         "metrics": [
             {"type": "ContainerResource", "containerResource": {"name": "cpu", "container": name, "target": target}}
         ],
-        "behavior": {"scaleDown": {"stabilizationWindowSeconds": min(calm_s, _LONGEST_CALM_S)}},
+        "behavior": {"scaleDown": {"stabilizationWindowSeconds": min(delay_s, _LONGEST_SCALE_DOWN_DELAY_S)}},
     }
     out.add("autoscaling/v2", "HorizontalPodAutoscaler", name, spec=body)

@@ -61,7 +61,7 @@ MTU: Final = Number(defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX, special=
 CPU_TARGET: Final = Number(0.01, 1, format_share, special=(0,))
 REQUEST_RATE: Final = Number(0.001, 10**9, special=(0,))
 TOLERANCE: Final = Number(0, 0.5, format_share)
-CALM_PERIOD: Final = DURATION._replace(least=1000)
+SCALE_DOWN_DELAY: Final = DURATION._replace(least=1000)
 DEADLINE: Final = DURATION._replace(least=1)
 HEARTBEAT_PERIOD: Final = Number(
     defaults.HEARTBEAT_PERIOD_MIN_MS, defaults.HEARTBEAT_PERIOD_MAX_MS, as_duration, special=(0,)

@@ -18,9 +18,9 @@ def tolerance(config: AutoscaleConfig) -> float:
     return config.tolerance if config.HasField("tolerance") else defaults.AUTOSCALE_TOLERANCE_PERCENT / 100
 
 
-def calm_period_ms(config: AutoscaleConfig) -> int:
+def scale_down_delay_ms(config: AutoscaleConfig) -> int:
     """Returns how long fewer replicas must have been enough before some are stopped."""
-    return config.calm_period_ms or defaults.AUTOSCALE_CALM_PERIOD_MS
+    return config.scale_down_delay_ms or defaults.AUTOSCALE_SCALE_DOWN_DELAY_MS
 
 
 def clamped(config: AutoscaleConfig, replicas: int) -> int:

@@ -376,7 +376,7 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
 
 
 def at_maximum(service: Service) -> Finding | None:
-    """Describes an autoscaled service that has needed more than its `max` for a calm period."""
+    """Describes an autoscaled service that has needed more than its `max` for the scale-down delay."""
     config = service.spec.autoscale
     since_ms = service.autoscale.short_since_unix_ms
     if not since_ms or service.spec.mode.replicated.replicas != config.max_replicas:

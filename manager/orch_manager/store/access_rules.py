@@ -177,7 +177,7 @@ def _new_owners(before: StoreReader, services: Iterable[Service]) -> dict[str, s
 
 
 def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[str], owners: Iterable[str]) -> set[str]:
-    """Adds the hosts whose forward auth is bound to `owners`, each host's wildcard, and the protected hosts below it."""
+    """Adds the hosts whose forward auth is bound to `owners`, their wildcards, and the protected hosts below those."""
     found = hosts | {
         host
         for owner in owners

@@ -93,8 +93,8 @@ AUTOSCALE_WARM_UP_MS: Final = _group.add(
 AUTOSCALE_TOLERANCE_PERCENT: Final = _group.add(
     "x-orch.autoscale.tolerance in per cent", 10, "count", "default", "as in Kubernetes"
 )
-AUTOSCALE_CALM_PERIOD_MS: Final = _group.add(
-    "x-orch.autoscale.calm_period", 300_000, "ms", "default", "as in Kubernetes"
+AUTOSCALE_SCALE_DOWN_DELAY_MS: Final = _group.add(
+    "x-orch.autoscale.scale_down_delay", 300_000, "ms", "default", "as in Kubernetes"
 )
 OWN_CERTIFICATE_BYTES: Final = _group.add(
     "chain and key of a route's own certificate", 15_000, "bytes", "limit", "HAProxy takes them in one command"

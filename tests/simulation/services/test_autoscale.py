@@ -36,14 +36,14 @@ from support.tiers import sampled_in_ci
 
 pytestmark = pytest.mark.slow
 
-CALM_S = 60
+DELAY_S = 60
 #: The longest time from a lower load until the count has followed.
-SHRUNK_S = CALM_S + 75
+SHRUNK_S = DELAY_S + 75
 CPU, REQUESTS = "cpu_share: 0.5", "requests_per_second: 50"
 
 
 def scaled(target: str = CPU, fields: str = "", *, least: int = 1, most: int = 5, replicas: int = 1) -> StackSpec:
-    config = f"min_replicas: {least} max_replicas: {most} calm_period_ms: {CALM_S * 1000} {target}"
+    config = f"min_replicas: {least} max_replicas: {most} scale_down_delay_ms: {DELAY_S * 1000} {target}"
     return shop(f"{ROUTE} mode {{replicated {{replicas: {replicas}}}}} autoscale {{{config}}} {fields}")
 
 
@@ -138,10 +138,10 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         rising = await cluster.counts_during(90 + 2 * cluster.warm_up_s, 3.7)
         assert (rising == sorted(rising), rising[-1]) == (True, 4)
         index = cluster.store.index
-        assert await cluster.counts_during(2 * CALM_S) == [4]
+        assert await cluster.counts_during(2 * DELAY_S) == [4]
         assert cluster.store.index == index
-        assert await cluster.counts_during(CALM_S - 5, 0.5) == [4]
-        assert "the calm period ends in" in (await cluster.reasons())[0]
+        assert await cluster.counts_during(DELAY_S - 5, 0.5) == [4]
+        assert "the scale-down delay ends in" in (await cluster.reasons())[0]
         assert not await cluster.reasons("other")
         falling = await cluster.counts_during(45)
         assert (falling == sorted(falling, reverse=True), falling[-1]) == (True, 1)
@@ -201,13 +201,13 @@ def test_deploys_and_rollbacks_keep_the_count() -> None:
 
 
 def test_manual_scaling() -> None:
-    """A count within the bounds holds for a calm period, 0 holds for good, and any other is refused."""
+    """A count within the bounds holds for the scale-down delay, 0 holds for good, and any other is refused."""
 
     async def scenario(cluster: Loaded) -> None:
         with pytest.raises(InvalidArgument, match="autoscaled from 1 to 5"):
             await cluster.scale("shop_web", 6)
         await cluster.scale("shop_web", 5)
-        assert await cluster.counts_during(CALM_S - 1) == [5]
+        assert await cluster.counts_during(DELAY_S - 1) == [5]
         assert await cluster.counts_during(60) == [5, 1]
         await cluster.scale("shop_web", 0)
         assert await cluster.counts_during(40, 3) == [0]
@@ -288,7 +288,7 @@ def test_what_keeps_the_replicas(target: str, reason: str) -> None:
     simulate(scenario, scaled(target))
 
 
-def test_a_full_step_does_not_restart_the_calm_period(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_step_does_not_restart_the_scale_down_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """A count that could not be written is written in the next round."""
 
     async def scenario(cluster: Loaded) -> None:
@@ -301,15 +301,15 @@ def test_a_full_step_does_not_restart_the_calm_period(monkeypatch: pytest.Monkey
     simulate(scenario, scaled())
 
 
-def test_a_new_leader_waits_for_a_calm_period() -> None:
+def test_a_new_leader_waits_for_the_scale_down_delay() -> None:
     """It knows nothing about the earlier load."""
 
     async def scenario(cluster: Loaded) -> None:
         await cluster.grow()
-        await cluster.counts_during(CALM_S - 10, 0)
+        await cluster.counts_during(DELAY_S - 10, 0)
         await cluster.stop()
         await cluster.start()
-        assert await cluster.counts_during(CALM_S) == [4]
+        assert await cluster.counts_during(DELAY_S) == [4]
         assert await cluster.counts_during(60) == [4, 1]
 
     simulate(scenario, scaled())
@@ -341,9 +341,9 @@ def test_a_maximum_that_is_too_low_is_a_problem() -> None:
     """A short peak is none, and the problem ends with the load."""
 
     async def scenario(cluster: Loaded) -> None:
-        await cluster.counts_during(CALM_S, 9)
+        await cluster.counts_during(DELAY_S, 9)
         assert not problems(cluster)
-        await cluster.counts_during(CALM_S)
+        await cluster.counts_during(DELAY_S)
         assert list(problems(cluster)) == ["service/shop_web/maximum"]
         assert await cluster.counts_during(SHRUNK_S, 5) == [5]
         assert not problems(cluster)
@@ -366,7 +366,7 @@ def test_an_idle_service_wakes_with_its_minimum() -> None:
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
 def test_faults_cause_no_wrong_count(seed: int) -> None:
-    """Leaders die, nodes fail and tasks crash. The count never leaves what the calm period needed, and recovers."""
+    """Leaders die, nodes fail and tasks crash. The count stays within the recent needs, and recovers."""
     rng, target = random.Random(seed), (CPU, REQUESTS)[seed % 2]
 
     async def disturb(cluster: Loaded) -> None:
@@ -384,7 +384,7 @@ def test_faults_cause_no_wrong_count(seed: int) -> None:
     async def scenario(cluster: Loaded) -> None:
         cluster.lost_outcomes = rng.choice((0, 0.02))
         cluster.behaviour.crash_each_s = rng.choice((0, 0, 200))
-        loads, highest = [0.0] * CALM_S, 1.0
+        loads, highest = [0.0] * DELAY_S, 1.0
         for _ in range(12):
             with suppress(OrchError, StoreError, ProposalError):
                 await disturb(cluster)
@@ -395,7 +395,7 @@ def test_faults_cause_no_wrong_count(seed: int) -> None:
                 before, after = cluster.count, (await cluster.counts_during(1))[-1]
                 # Requests that have moved to another node count twice until the leader gives up the first one.
                 assert after <= math.ceil(1.5 * highest)
-                assert after >= min(before, math.floor(min(loads[-CALM_S:])))
+                assert after >= min(before, math.floor(min(loads[-DELAY_S:])))
         assert cluster.datastore is not None
         cluster.datastore.lost_outcomes = cluster.behaviour.crash_each_s = 0
         for agent in cluster.agents:

@@ -14,7 +14,7 @@ from support.cluster.web_clients import Tally, posting
 NAME = "scaled_web"
 #: Requests per second and replica.
 TARGET = 20
-CALM_S = 30
+DELAY_S = 30
 _PAUSE_S = 0.5
 _LIMIT_S = 240
 
@@ -39,7 +39,7 @@ class Run:
 
 def record(lab: Lab, hold_s: int) -> Run:
     """Offers loads for 1, 3, 5 and 1 replicas. After a warm-up, each count must last `hold_s` samples."""
-    autoscale = {"min": 1, "max": 5, "requests": TARGET, "calm_period": f"{CALM_S}s"}
+    autoscale = {"min": 1, "max": 5, "requests": TARGET, "scale_down_delay": f"{DELAY_S}s"}
     lab.deploy("scaled", web=service("scaled.example.com", autoscale=autoscale))
     sites, run, started_s = lab.sites("scaled.example.com"), Run(), time.monotonic()
 

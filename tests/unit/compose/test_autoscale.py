@@ -22,10 +22,10 @@ def web(source: str) -> ServiceSpec:
 
 def test_the_settings_survive_an_export_and_can_be_a_label() -> None:
     """A tolerance of 0 is not the default."""
-    stack = load(text("min: 2, max: 9, cpu: 70%, tolerance: 0%, calm_period: 90s")).spec
-    expected = AutoscaleConfig(min_replicas=2, max_replicas=9, cpu_share=0.7, tolerance=0, calm_period_ms=90_000)
+    stack = load(text("min: 2, max: 9, cpu: 70%, tolerance: 0%, scale_down_delay: 90s")).spec
+    expected = AutoscaleConfig(min_replicas=2, max_replicas=9, cpu_share=0.7, tolerance=0, scale_down_delay_ms=90_000)
     assert stack.services[0].autoscale == web(export_stack(stack)).autoscale == expected
-    label = "{orch.autoscale: 'min=2,max=9,cpu=70%,tolerance=0,calm_period=90s'}"
+    label = "{orch.autoscale: 'min=2,max=9,cpu=70%,tolerance=0,scale_down_delay=90s'}"
     assert web(f"services: {{web: {{image: 'web:1', deploy: {{labels: {label}}}}}}}").autoscale == expected
 
 
@@ -42,7 +42,7 @@ def test_the_settings_survive_an_export_and_can_be_a_label() -> None:
         ("max: 5, cpu: 0.7", "", "expected a percentage"),
         ("max: 5, cpu: 95%", "cpus: 0.5", "above 104.5%, which the CPU limit prevents"),
         ("max: 5, cpu: 70%, tolerance: 80%", "", "at most 50%"),
-        ("max: 5, cpu: 70%, calm_period: 0s", "", "at least 1s"),
+        ("max: 5, cpu: 70%, scale_down_delay: 0s", "", "at least 1s"),
         ("max: 999999999, cpu: 70%", "", "at most"),
         ("max: 5, cpu: 70%", "deploy: {mode: global}", "a global service cannot be autoscaled"),
         ("max: 5, cpu: 70%", "deploy: {mode: replicated-job}", "a job cannot be autoscaled"),

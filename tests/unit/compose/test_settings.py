@@ -26,7 +26,7 @@ BY_METAVAR = {"DURATION": "1m30s", "NUMBER": "2", "PERCENT": "10%"}
 #: The key's value, and the label's.
 EXAMPLES = {
     "routes": ([{"host": "b.test", "port": 81}], "b.test,port=81"),
-    "autoscale": ({"max": 5, "requests": 2.5, "calm_period": "1m"}, "5,requests=2.5,calm_period=1m"),
+    "autoscale": ({"max": 5, "requests": 2.5, "scale_down_delay": "1m"}, "5,requests=2.5,scale_down_delay=1m"),
     "canary": ({"replicas": 2, "traffic": "0%"}, "2,traffic=0%"),
     "healthcheck": ({"tcp": 81}, "tcp=81"),
     "secret_environment": ({"KEY": "key"}, "KEY=key"),

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from orch_model.request_limits.kinds import as_duration
-from orch_model.services.autoscale import calm_period_ms, clamped, cpu_basis, tolerance
+from orch_model.services.autoscale import clamped, cpu_basis, scale_down_delay_ms, tolerance
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -42,14 +42,14 @@ class Decision:
     reason: str = ""
     #: The samples of the last `WINDOW_S`.
     samples: tuple[Sample, ...] = ()
-    #: Each count that was needed in the calm period, with the last time. The first is the highest and the oldest.
+    #: Each count that was needed during the scale-down delay, with the last time. The first is the highest and oldest.
     needs: tuple[Need, ...] = ()
     #: Since when `max` has not been enough.
     short_since_s: float = math.inf
 
 
 def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision:
-    """Grows to the count that meets the target, and shrinks to the highest count that the calm period needed."""
+    """Grows to the count that meets the target, and shrinks to the highest count needed during the scale-down delay."""
     config = spec.autoscale
     count = spec.mode.replicated.replicas
     now_s = sample.at_s
@@ -61,14 +61,14 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
     is_on_target = abs(load / count - 1) <= tolerance(config)
     need = count if is_on_target else math.ceil(round(load, 6))
     need = max(need, count if doubt else 0)  # the real load may be higher than a doubtful sample shows
-    calm_ms = calm_period_ms(config)
-    higher = [each for each in last.needs if each.replicas > need and each.at_s > now_s - calm_ms / 1000]
+    delay_ms = scale_down_delay_ms(config)
+    higher = [each for each in last.needs if each.replicas > need and each.at_s > now_s - delay_ms / 1000]
     needs = (*higher, Need(need, now_s))
     replicas = clamped(config, need if need > count else min(count, needs[0].replicas))
     if not config.min_replicas <= count <= config.max_replicas:
         why = "the count was outside min and max"
     elif replicas != count:
-        why = "more replicas are needed" if replicas > count else f"fewer were enough for {as_duration(calm_ms)}"
+        why = "more replicas are needed" if replicas > count else f"fewer were enough for {as_duration(delay_ms)}"
     elif need > count:
         why = f"that needs {need} replicas, but max is {config.max_replicas}"
     elif doubt:
@@ -79,8 +79,8 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
         why = f"min is {count}"
     else:
         last_needed_s = max(each.at_s for each in needs if each.replicas >= count)
-        left_ms = calm_ms - round(now_s - last_needed_s) * 1000
-        why = f"fewer replicas would do, and the calm period ends in {as_duration(max(1000, left_ms))}"
+        left_ms = delay_ms - round(now_s - last_needed_s) * 1000
+        why = f"fewer replicas would do, and the scale-down delay ends in {as_duration(max(1000, left_ms))}"
     short_since_s = min(last.short_since_s, now_s) if need > config.max_replicas else math.inf
     return Decision(replicas, f"{_usage(spec, load / count)}; {why}", samples, needs, short_since_s)
 

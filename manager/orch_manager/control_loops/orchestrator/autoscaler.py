@@ -18,7 +18,7 @@ from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.autoscale import calm_period_ms, cpu_basis, set_autoscaled
+from orch_model.services.autoscale import cpu_basis, scale_down_delay_ms, set_autoscaled
 from orch_model.services.modes import desired_tasks
 from orch_model.services.releases import UNFINISHED
 from orch_proto import defaults
@@ -48,7 +48,7 @@ class Autoscaler:
         self._due_s = math.inf
 
     def reset(self, reader: StoreReader) -> None:
-        """Finds the autoscaled services. A new leader has no samples, so it waits for their calm periods."""
+        """Finds the autoscaled services. A new leader has no samples, so it waits for their scale-down delays."""
         self._last = {service.id: self._last.get(service.id) for service in filter(_is_active, reader.all(Service))}
         self._due_s = self._clock.monotonic_s()
 
@@ -136,14 +136,14 @@ def _doubt(service: Service, placed: list[Task]) -> str:
 
 
 def _write(transaction: Transaction, service: Service, decision: Decision, now_s: float) -> None:
-    """Stores a new count, and whether `max` has been too low for a calm period or enough for as long."""
+    """Stores a new count, and whether `max` has been too low for the scale-down delay or enough for as long."""
     config = service.spec.autoscale
     edited = copy_of(service)
     status = edited.autoscale
     set_autoscaled(edited, decision.replicas, decision.reason)
     is_enough = decision.needs[0].replicas <= config.max_replicas and not any(each.doubt for each in decision.samples)
-    if now_s - decision.short_since_s >= calm_period_ms(config) / 1000:
-        status.short_since_unix_ms = status.short_since_unix_ms or transaction.now_unix_ms - calm_period_ms(config)
+    if now_s - decision.short_since_s >= scale_down_delay_ms(config) / 1000:
+        status.short_since_unix_ms = status.short_since_unix_ms or transaction.now_unix_ms - scale_down_delay_ms(config)
     elif status.short_since_unix_ms and is_enough:
         status.short_since_unix_ms = 0
     if edited != service:

@@ -53,7 +53,7 @@ def hook(own_lab: Lab) -> Iterator[Receiver]:
 
 def busy_stack(version: int) -> str:
     """Returns an autoscaled site, and one with a single replica that is frozen for its backups."""
-    autoscale = {"min": 1, "max": 3, "requests": 4, "calm_period": "30s"}
+    autoscale = {"min": 1, "max": 3, "requests": 4, "scale_down_delay": "30s"}
     web = service("web.example.com", version=version, order="start-first", autoscale=autoscale)
     wiki = service("wiki.example.com", version=version) | {"volumes": ["data:/data"]}
     volumes = {"data": {"x-orch": {"backup": "*/5 * * * *"}}}

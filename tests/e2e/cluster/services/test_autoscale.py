@@ -22,7 +22,7 @@ services:
     environment: {SLOT: "{{.Task.Slot}}"}
     cpus: 0.03
     x-orch:
-      autoscale: {max: 8, cpu: 60%, calm_period: 10s}
+      autoscale: {max: 8, cpu: 60%, scale_down_delay: 10s}
 """
 
 
