@@ -14,6 +14,7 @@ RENAMED_FLAGS: Final = {
     "--datastore-cafile": "--datastore-ca-file",
     "--datastore-certfile": "--datastore-cert-file",
     "--datastore-keyfile": "--datastore-key-file",
+    "--docker-api-prefix": "--docker-api-team",
     "--file": "--compose-file",
     "--force": "--yes",
     "--key": "--key-file",

@@ -14,6 +14,7 @@ from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_model.renamed_keys import all_names
 from orch_model.services.pods import SERVICE_PREFIX, sidecar_target
 from orch_model.volumes.policies import record_name
 from orch_model.x_orch_settings import SETTINGS, Setting
@@ -196,15 +197,18 @@ def _drop_unapplied_labels(table: _Table, spec: ServiceSpec) -> None:
     """
     labels = table.get("deploy", {}).get("labels", {})
     for name, setting in SETTINGS.items():
-        counts_in_file = setting.label in labels and name not in table.get("x-orch", ())
+        label = setting.label_in(labels)
+        counts_in_file = label in labels and name not in table.get("x-orch", ())
         if counts_in_file and not _is_label_applied(setting, spec):
-            del labels[setting.label]
+            for each in all_names(label):
+                labels.pop(each, None)
 
 
 def _is_label_applied(setting: Setting, spec: ServiceSpec) -> bool:
     applied = copy.deepcopy(spec)
+    labels = spec.annotations.labels
     try:
-        setting.set_from_text(applied, spec.annotations.labels[setting.label])
+        setting.set_from_text(applied, labels[setting.label_in(labels)])
     except ValueError:
         return False
     return applied == spec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Final
 
 from orch_docker.documents import Document
@@ -17,10 +17,11 @@ from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.network.published_ports import is_wildcard
+from orch_model.renamed_keys import all_names, check_one_name_each, written_label
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
 from orch_model.services.pods import sidecar_target
 from orch_model.services.port_checks import has_port_check, set_port_check
-from orch_model.x_orch_settings import SETTINGS, Setting, ignored_labels
+from orch_model.x_orch_settings import SETTING_LABELS, SETTINGS, Setting, ignored_labels
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -97,19 +98,39 @@ def _is_sidecar_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: M
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     """Replaces each ``x-orch`` setting whose label has been added, changed or removed. Yields warnings."""
+    yield from _drop_replaced_labels(spec.annotations.labels, stored.annotations.labels)
+    yield from _drop_replaced_labels(spec.task.container.labels, stored.task.container.labels)
+    try:
+        check_one_name_each(spec.annotations.labels, SETTING_LABELS)
+    except ValueError as error:
+        raise body.error("Labels", str(error)) from error
     for setting in SETTINGS.values():
         if _is_label_due(setting, spec, stored):
-            text = spec.annotations.labels.get(setting.label, "")
+            label = setting.label_in(spec.annotations.labels)
+            text = spec.annotations.labels.get(label, "")
             try:
                 setting.set_from_text(spec, text)
             except ValueError as error:
-                raise body.error("Labels", f"{setting.label}={text}: {error}") from error
+                raise body.error("Labels", f"{label}={text}: {error}") from error
     _keep_access_rules(spec, stored)
     yield from ignored_labels(spec)
     kept = set(map(route_name, spec.endpoint.routes))
     for name in map(route_name, stored.endpoint.routes):
         if name not in kept:
             yield f"{name} is no longer routed to this service: the label {SETTINGS['routes'].label} does not list it"
+
+
+def _drop_replaced_labels(labels: MutableMapping[str, str], stored: Mapping[str, str]) -> Iterator[str]:
+    """Removes a renamed label that an update has added again under its other name. Yields warnings.
+
+    ``--label-add`` sends the stored labels along with the added one, which is the one that the user wants.
+    """
+    for label in SETTING_LABELS:
+        added = [name for name in all_names(label) if name in labels and name not in stored]
+        earlier = written_label(label, stored)
+        if added and earlier in stored and labels.get(earlier) == stored[earlier]:
+            del labels[earlier]
+            yield f"the label {added[0]} replaces {earlier}, which has been removed"
 
 
 def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
@@ -127,11 +148,12 @@ def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
 
 def _is_label_due(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) -> bool:
     """Returns whether a label, or its absence, replaces the setting. Otherwise it stays, however it was made."""
-    text = spec.annotations.labels.get(setting.label)
+    labels, stored_labels = spec.annotations.labels, stored.annotations.labels
+    text = labels.get(setting.label_in(labels))
     if setting.name == "max_concurrent" and setting.value(spec) != setting.value(stored):
         # Docker's format has this field, and `docker stack deploy` always fills it in. It counts only without a label.
         return bool(text)
-    if text != stored.annotations.labels.get(setting.label):
+    if text != stored_labels.get(setting.label_in(stored_labels)):
         return True
     if text and setting.name == "routes":
         # A route without a port follows the published one.

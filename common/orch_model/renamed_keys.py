@@ -1,7 +1,8 @@
 """The keys and labels of stack files that have been renamed. Their old names keep working, without a warning.
 
 Whatever reads keys passes them through `current_key`, so the rest of orch knows only the new names. A label is the
-user's data and stays as it was written, so that deploying an old file again changes nothing.
+user's data and stays as it was written, so that deploying an old file again changes nothing. Whatever reads a label
+finds its name with `written_label`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ RENAMED_KEYS: Final = {
     "login": "forward_auth",
     "public": "public_paths",
     "calm_period": "scale_down_delay",
+    "docker_api_prefix": "docker_api_team",
+    "orch.docker_api_prefix": "orch.docker_api_team",
 }
 
 
@@ -28,6 +31,17 @@ def current_key(key: str, known: Container[str]) -> str:
     """
     new = RENAMED_KEYS.get(key, key)
     return new if new in known else key
+
+
+def all_names(key: str) -> list[str]:
+    """Returns the names of a key or label, given any of them. The old name, if there is one, comes first."""
+    new = RENAMED_KEYS.get(key, key)
+    return [*(old for old in RENAMED_KEYS if RENAMED_KEYS[old] == new), new]
+
+
+def written_label(label: str, labels: Container[str]) -> str:
+    """Returns the name under which `labels` have a label, or `label` itself if they have it under no name."""
+    return next((name for name in all_names(label) if name in labels), label)
 
 
 def check_one_name_each(keys: Collection[str], known: Container[str]) -> None:

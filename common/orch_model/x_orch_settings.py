@@ -11,16 +11,16 @@ so no spelling gets around admission.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import reduce
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
+from orch_model.access.task_access import API_ROLES, ROLE_LABEL, TEAM_LABEL
 from orch_model.ingress.one_line import hosts_with_other_access_rules, set_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
-from orch_model.renamed_keys import current_key
+from orch_model.renamed_keys import all_names, current_key, written_label
 from orch_model.services.port_checks import set_port_check
 from orch_model.volumes.policies import misspelt_labels
 from orch_model.x_orch_syntax import (
@@ -71,6 +71,10 @@ class Setting(NamedTuple):
     def label(self) -> str:
         """The service label that is equivalent to the key."""
         return _LABEL_PREFIX + self.name
+
+    def label_in(self, labels: Container[str]) -> str:
+        """Returns the name of its label among a service's labels, which may be the old name of a renamed setting."""
+        return written_label(self.label, labels)
 
     @property
     def flags(self) -> tuple[str, ...]:
@@ -262,8 +266,8 @@ _ROWS: Final = (
         "the role of a mounted `/var/run/docker.sock`: read (default), deploy or admin",
     ),
     Setting(
-        "docker_api_prefix",
-        "task.container.docker_api_prefix",
+        "docker_api_team",
+        "task.container.docker_api_team",
         Text("TEAM"),
         "in an administrator's stack, makes the Docker socket act as the team with this name",
     ),
@@ -288,12 +292,14 @@ _ROWS: Final = (
 )
 #: The rows by name.
 SETTINGS: Final = {row.name: row for row in _ROWS}
+#: The current names of their labels.
+SETTING_LABELS: Final = frozenset(row.label for row in _ROWS)
 
 
 def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
     """Yields a warning for each label that is meant as a setting, but is misplaced, misspelt or stale."""
     on_service = set(spec.annotations.labels)
-    on_container = set(spec.task.container.labels) - {ROLE_LABEL, PREFIX_LABEL}  # these two also work there
+    on_container = set(spec.task.container.labels) - {ROLE_LABEL, *all_names(TEAM_LABEL)}  # these two also work there
     routes_label = SETTINGS["routes"].label
     for host in hosts_with_other_access_rules(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
         advice = "set the route again, or correct the label"
@@ -306,7 +312,7 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
         for meant in _similar_settings(label):
             if label not in on_service:
                 yield f"{label} has no effect on a container: make {meant.label} a service label (deploy.labels)"
-            elif label != meant.label:
+            elif label not in all_names(meant.label):
                 yield f"{label} has no effect: write {meant.label}"
     yield from misspelt_labels(label for mount in spec.task.container.mounts for label in mount.volume.labels)
 
@@ -314,7 +320,7 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
 def _similar_settings(label: str) -> list[Setting]:
     if not label.startswith(_LABEL_PREFIX):
         return []
-    name = label.removeprefix(_LABEL_PREFIX).replace("-", "_")
+    name = current_key(label.removeprefix(_LABEL_PREFIX).replace("-", "_"), SETTINGS)
     if name in SETTINGS:
         return [SETTINGS[name]]
-    return [row for row in _ROWS if did_you_mean(name, [row.name])]
+    return [row for row in _ROWS if did_you_mean(name, all_names(row.name))]

@@ -178,7 +178,7 @@ def without_team(caller: Caller) -> PermissionDenied:
     why = f"there is no team {caller.team}" if caller.team else "a user with the role deploy must belong to a team"
     advice = f"ask an admin to run: orch user renew {caller.id} --team TEAM"
     if caller.id.startswith("task:"):
-        advice = "create the team with orch team create, or change the service's x-orch.docker_api_prefix"
+        advice = "create the team with orch team create, or change the service's x-orch.docker_api_team"
     return PermissionDenied(f"cannot accept calls from {caller}", why, advice, denial=Denial.ROLE)
 
 

@@ -549,7 +549,7 @@ class ContainerSpec(_message.Message):
     DEVICE_REQUESTS_FIELD_NUMBER: _builtins.int
     STORAGE_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     DOCKER_API_FIELD_NUMBER: _builtins.int
-    DOCKER_API_PREFIX_FIELD_NUMBER: _builtins.int
+    DOCKER_API_TEAM_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """The image reference as the user wrote it."""
     image_digest: _builtins.str
@@ -579,7 +579,7 @@ class ContainerSpec(_message.Message):
     """The role of a mounted Docker socket: "read", "deploy" or "admin". Empty: read.
     Safe: `task_access` limits what the socket may do.
     """
-    docker_api_prefix: _builtins.str
+    docker_api_team: _builtins.str
     """Makes that socket act as this team. The socket of a team's own task always does.
     Safe: `task_access` limits what the socket may do.
     """
@@ -692,11 +692,11 @@ class ContainerSpec(_message.Message):
         device_requests: _abc.Iterable[_types_pb2.DeviceRequest] | None = ...,
         storage_size_bytes: _builtins.int = ...,
         docker_api: _builtins.str = ...,
-        docker_api_prefix: _builtins.str = ...,
+        docker_api_team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "dns", b"dns", "healthcheck", b"healthcheck", "namespaces", b"namespaces", "oom_score_adj", b"oom_score_adj", "privileges", b"privileges", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secret_env", b"secret_env", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_team", b"docker_api_team", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secret_env", b"secret_env", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__oom_score_adj: _TypeAlias = _typing.Literal["oom_score_adj"]  # noqa: Y015
     _WhichOneofArgType__oom_score_adj: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj"]  # noqa: Y015

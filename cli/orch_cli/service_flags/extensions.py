@@ -79,9 +79,10 @@ def apply_extension_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[st
 
 def remove_label(spec: ServiceSpec, setting: Setting, flag_name: str) -> Iterator[str]:
     """Removes the label of a setting that a flag changes, since it would no longer be true. Yields a warning."""
-    if setting.label in spec.annotations.labels:
-        del spec.annotations.labels[setting.label]
-        yield f"{flag_name} replaces the label {setting.label}, which has been removed"
+    label = setting.label_in(spec.annotations.labels)
+    if label in spec.annotations.labels:
+        del spec.annotations.labels[label]
+        yield f"{flag_name} replaces the label {label}, which has been removed"
 
 
 def _set_gpus(container: ContainerSpec, text: str) -> None:

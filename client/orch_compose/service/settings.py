@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import socket_access
+from orch_model.renamed_keys import check_one_name_each
 from orch_model.services.schedules import schedule_problems
-from orch_model.x_orch_settings import SETTINGS, ignored_labels
+from orch_model.x_orch_settings import SETTING_LABELS, SETTINGS, ignored_labels
 from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
@@ -20,22 +21,27 @@ def read_settings(service: MappingView, spec: ServiceSpec) -> None:
     labels = spec.annotations.labels
     for warning in ignored_labels(spec):
         service.warn("", warning)
+    try:
+        check_one_name_each(labels, SETTING_LABELS)
+    except ValueError as error:
+        service.view("deploy").error("labels", str(error))
     for name, setting in SETTINGS.items():
         # `read_mode` has reported a key that belongs to another mode.
         if isinstance(setting.syntax, Syntax) and not setting.missing_mode(spec):
             setting.store(spec, setting.syntax.read(extension, name))
-        if setting.label in labels and not extension.has(name):
+        label = setting.label_in(labels)
+        if label in labels and not extension.has(name):
             try:
-                setting.set_from_text(spec, labels[setting.label])
+                setting.set_from_text(spec, labels[label])
             except ValueError as error:
-                service.view("deploy").pair_error("labels", setting.label, str(error))
+                service.view("deploy").pair_error("labels", label, str(error))
     _check_docker_api(extension, spec)
     if spec.HasField("schedule"):
         _check_schedule(service, spec)
 
 
 def _check_docker_api(extension: MappingView, spec: ServiceSpec) -> None:
-    for key in ("docker_api", "docker_api_prefix"):
+    for key in ("docker_api", "docker_api_team"):
         if extension.has(key) and socket_access(spec.task.container) is None:
             hint = "add /var/run/docker.sock:/var/run/docker.sock to its volumes"
             extension.warn(key, "has no effect", "the service does not mount the Docker socket", hint)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import posixpath
 from typing import Final, NamedTuple
 
+from orch_model.renamed_keys import written_label
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
@@ -12,7 +13,7 @@ from orch_proto.types_pb2 import Mount, MountType
 API_ROLES: Final = ("read", "deploy", "admin")
 #: Container labels that are equivalent to these fields, because Docker clients do not send ``x-orch``.
 ROLE_LABEL: Final = "orch.docker_api"
-PREFIX_LABEL: Final = "orch.docker_api_prefix"
+TEAM_LABEL: Final = "orch.docker_api_team"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
 
 
@@ -35,7 +36,7 @@ def socket_access(container: ContainerSpec) -> SocketAccess | None:
         return None
     return SocketAccess(
         container.docker_api or container.labels.get(ROLE_LABEL, "read"),
-        container.docker_api_prefix or container.labels.get(PREFIX_LABEL, ""),
+        container.docker_api_team or container.labels.get(written_label(TEAM_LABEL, container.labels), ""),
     )
 
 

@@ -280,7 +280,8 @@ def _forward_auth_warnings(
         forward_auth_host(new.access_rules) == forward_auth_host(present.access_rules)
         and new.forward_auth_owner != present.forward_auth_owner
     ):
-        yield f"{_shown(new.forward_auth_owner)} now decides who enters {host}, instead of {_shown(present.forward_auth_owner)}"
+        owner, earlier = _shown(new.forward_auth_owner), _shown(present.forward_auth_owner)
+        yield f"{owner} now decides who enters {host}, instead of {earlier}"
 
 
 def _unusable_forward_auth(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:

@@ -51,12 +51,12 @@ def socket_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> Iterat
         if access.team and stated_team(all_teams(reader), access.team) is None:
             yield (
                 f"the Docker socket of {mention(spec)} refuses all calls, because there is no team {access.team}: "
-                "name a team in docker_api_prefix (see orch team ls)"
+                "name a team in docker_api_team (see orch team ls)"
             )
         elif access.role == "deploy" and not access.team:
             yield (
                 f"the Docker socket of {mention(spec)} can only read, because the role deploy needs a team: "
-                "name one in docker_api_prefix, or use the role admin"
+                "name one in docker_api_team, or use the role admin"
             )
 
 

@@ -17,7 +17,7 @@ from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_model.access.paths import path_problems
-from orch_model.access.task_access import API_ROLES, socket_access
+from orch_model.access.task_access import API_ROLES, TEAM_LABEL, socket_access
 from orch_model.generic_resources import reservation_problems
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
@@ -26,6 +26,7 @@ from orch_model.limits import STACK_LABEL, STACK_NAME, spec_size_problems, stack
 from orch_model.network.host_routes import Subnet
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.nodes import NODE_ATTRIBUTES
+from orch_model.renamed_keys import check_one_name_each
 from orch_model.service_names import service_name_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
@@ -237,12 +238,16 @@ def _task(task: TaskSpec) -> Problems:
 def _docker_api(container: ContainerSpec) -> Problems:
     if (access := socket_access(container)) is None:
         return
+    try:
+        check_one_name_each(container.labels, [TEAM_LABEL])
+    except ValueError as error:
+        yield f"the label {error}"
     if access.role not in API_ROLES:
         yield f"docker_api must be read, deploy or admin, not '{access.role}'"
     if access.team and not STACK_LABEL.fullmatch(access.team):
-        yield "docker_api_prefix must be the name of a team"
+        yield "docker_api_team must be the name of a team"
     if access.team and access.role == "admin":
-        yield "docker_api_prefix can limit only the roles read and deploy"
+        yield "docker_api_team can limit only the roles read and deploy"
 
 
 def _container(container: ContainerSpec) -> Problems:

@@ -150,7 +150,7 @@ def test_standalone_container_stays_in_its_team(pair: Playground) -> None:
                 "/containers/create",
                 {"Image": "test:1", "Labels": wider, "HostConfig": {"Binds": ["/run/docker.sock:/x"]}},
             )
-            for wider in ({"orch.docker_api": "admin"}, {"orch.docker_api_prefix": "blog"})
+            for wider in ({"orch.docker_api": "admin"}, {"orch.docker_api_team": "blog"})
         ),
         ("/containers/create?name=blog_x", {"Image": "test:1"}),
         ("/networks/blog_default/connect", {"Container": "shop_limited"}),

@@ -129,7 +129,7 @@ def test_a_limited_client_manages_only_its_own_stack(playground: Playground, doc
         "image": "test:1",
         "stop_grace_period": "0s",
         "volumes": ["/var/run/docker.sock:/docker.sock"],
-        "x-orch": {"docker_api": "deploy", "docker_api_prefix": "both"},
+        "x-orch": {"docker_api": "deploy", "docker_api_team": "both"},
     }
     try:
         with playground.team("both"):

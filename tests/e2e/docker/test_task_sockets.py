@@ -26,7 +26,7 @@ x-base: &base
   volumes: ["/var/run/docker.sock:/var/run/docker.sock:ro", CLIENT]
 services:
   reader: {<<: *base, user: "1000", userns: true, read_only: true, tmpfs: /var/run}
-  limited: {<<: *base, x-orch: {docker_api: deploy, docker_api_prefix: robot}}
+  limited: {<<: *base, x-orch: {docker_api: deploy, docker_api_team: robot}}
   admin: {<<: *base, labels: {orch.docker_api: admin}}
 """
 

@@ -228,7 +228,7 @@ async def test_no_socket_of_a_team_passes_to_the_administrators(cluster: TeamClu
     """Neither one that names the team, nor one that the service's rollback would open for the whole cluster."""
     await set_team(cluster)
     named, plain = mounting("a", "/var/run/docker.sock"), mounting("b", "/var/run/docker.sock")
-    named.task.container.docker_api_prefix = "shop"
+    named.task.container.docker_api_team = "shop"
     for services in ((named, plain), (named, mounting("b"))):
         await cluster.deploy(TEAM_MEMBER, stack(*services))
         await asyncio.sleep(30)

@@ -114,7 +114,8 @@ def test_networks() -> None:
 
 def test_the_image_is_merged_in() -> None:
     """The image's volumes have names, and its labels give a copy no rights."""
-    shown = inspect(create({"Env": ["B=own"]}), IMAGE | {"Labels": {"a": "b", "orch.docker_api": "admin"}})
+    rights = {"orch.docker_api": "admin", "orch.docker_api_team": "shop", "orch.docker_api_prefix": "shop"}
+    shown = inspect(create({"Env": ["B=own"]}), IMAGE | {"Labels": {"a": "b", **rights}})
     assert (shown["Config"]["Env"], shown["Config"]["Labels"]) == (["B=own", "PATH=/bin"], {"a": "b"})
     assert [mount["Destination"] for mount in shown["Mounts"] if mount["Name"]] == ["/data", "/relative"]
 

@@ -19,9 +19,9 @@ def with_socket(role: str, team: str, *, by_label: bool) -> ServiceSpec:
     container = spec.task.container
     container.mounts.add(type=MOUNT_TYPE_BIND, source="//var/run/./docker.sock", target="/socket")
     if by_label:
-        container.labels.update({"orch.docker_api": role, "orch.docker_api_prefix": team})
+        container.labels.update({"orch.docker_api": role, "orch.docker_api_team": team})
     else:
-        container.docker_api, container.docker_api_prefix = role, team
+        container.docker_api, container.docker_api_team = role, team
     return spec
 
 
