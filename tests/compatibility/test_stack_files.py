@@ -1,4 +1,4 @@
-"""The stack files of every release keep loading, including those of releases whose state is no longer read."""
+"""The stack files of every orch release keep loading, including those of releases whose state is no longer read."""
 
 from pathlib import Path
 

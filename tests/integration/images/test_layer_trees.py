@@ -219,7 +219,7 @@ def test_impossible_names_are_refused(tmp_path: Path, name: str) -> None:
 
 
 def test_packed_bytes_never_change(tmp_path: Path) -> None:
-    """Nodes keep built layers unpacked, so a later release must pack them into the bytes that have their digest."""
+    """Nodes keep built layers unpacked, so later versions must pack them into the bytes that have their digest."""
     make_tree(tmp_path, 1)
     os.mknod(tmp_path / "null", stat.S_IFCHR, os.makedev(1, 3))
     os.utime(tmp_path / "null", (7, 7))

@@ -1,4 +1,4 @@
-"""Rollbacks of services and stacks return to the last successful revision or release, on a whole manager in virtual time."""
+"""Rollbacks of services and stacks return to what last succeeded, on a whole manager in virtual time."""
 
 from __future__ import annotations
 

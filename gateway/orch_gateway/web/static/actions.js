@@ -112,7 +112,7 @@ function Preview({ action, name, plan }) {
   }
   if (action === "pause") {
     const remaining = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
-    return html`<p>Replacements that have begun continue. ${remaining} will keep the old revision until you resume.</p>`;
+    return html`<p>Replacements in progress continue. ${remaining} will keep the old revision until you resume.</p>`;
   }
   return html`<${Plan} plan=${plan} ifEmpty=${ifEmpty} />${note && html`<p class="dim">${note}</p>`}`;
 }
