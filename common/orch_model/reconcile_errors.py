@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_proto.control_pb2 import Filter
+
 #: The actions of the events for the beginning and the end of a reconcile error.
 RECONCILE_ERROR_ACTION: Final = "faulted"
 RECONCILE_ERROR_CLEARED_ACTION: Final = "fault cleared"
@@ -17,3 +19,8 @@ RECONCILE_ERROR_ATTRIBUTE: Final = "fault"
 RECONCILE_ERROR_FILTER: Final = "faulted"
 #: The last part of the key of the problem that `orch status` shows.
 RECONCILE_ERROR_TOPIC: Final = "fault"
+
+
+def reconcile_error_filter() -> Filter:
+    """Returns the filter that lists only the objects with a reconcile error."""
+    return Filter(key=RECONCILE_ERROR_FILTER, values=["true"])

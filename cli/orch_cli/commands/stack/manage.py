@@ -17,7 +17,7 @@ from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_
 from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_docker.list_filters import SERVICE_FILTERS, service_matches
-from orch_model.reconcile_errors import RECONCILE_ERROR_FILTER
+from orch_model.reconcile_errors import reconcile_error_filter
 from orch_proto.objects_pb2 import Stack
 from orch_support.text import natural_key
 
@@ -84,7 +84,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             )
         tasks = await cluster.tasks.list(*for_manager, brief=True, stack=[stack.id, stack.annotations.name])
         tasks = select_tasks(filters, tasks)
-        services = await cluster.services.list(*for_manager, stack=stack.id, **{RECONCILE_ERROR_FILTER: "true"})
+        services = await cluster.services.list(*for_manager, reconcile_error_filter(), stack=stack.id)
         services = [each for each in services if service_matches(filters, each)]
         services += [each for each in await cluster.services.list(stack=stack.id) if not each.reconcile_error]
         nodes = await cluster.nodes.by_id(task.node_id for task in tasks)

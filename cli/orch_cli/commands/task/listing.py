@@ -16,7 +16,7 @@ from orch_docker.container_filters import CONTAINER_FILTERS, container_matches, 
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document
 from orch_docker.filters import Filters, filter_keys
-from orch_model.reconcile_errors import RECONCILE_ERROR_FILTER
+from orch_model.reconcile_errors import reconcile_error_filter
 from orch_model.templates.placeholders import NodeFacts, slot_name, task_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterInfoResponse, Filter
@@ -45,7 +45,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             waiting = (task for task in tasks if task.status.state < TaskState.TASK_STATE_RUNNING)
             if restarting := sorted({task.service_id for task in waiting if task.restart_count}):
                 earlier = await cluster.tasks.list(brief=True, service=restarting[: defaults.FILTER_VALUES])
-        with_errors = [] if filters else await cluster.services.list(*for_manager, **{RECONCILE_ERROR_FILTER: "true"})
+        with_errors = [] if filters else await cluster.services.list(*for_manager, reconcile_error_filter())
         if filters:
             tasks = await _select_containers(cluster, filters, tasks)
         nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
