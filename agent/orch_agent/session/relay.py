@@ -86,7 +86,7 @@ class RelayServer:
         """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
         client = ClientStream(stream)
         try:
-            with CancellationGuard(), self._image_slot(call):
+            with CancellationGuard(), self._image_permit(call):
                 await self._serve_call(call, client)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             raise
@@ -96,7 +96,7 @@ class RelayServer:
                 log.exception("relay.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
             await client.send(calls.RelayOutput(error=failure))
 
-    def _image_slot(self, call: calls.RelayCall) -> AbstractContextManager[None]:
+    def _image_permit(self, call: calls.RelayCall) -> AbstractContextManager[None]:
         """Limits the image jobs of users other than administrators, because each job has a process."""
         kind = call.WhichOneof("call") or ""
         if not call.client or not kind.startswith("image_"):

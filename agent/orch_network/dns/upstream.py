@@ -177,7 +177,7 @@ class _Exchange:
             self.start()
 
     def give_way(self) -> None:
-        """Fails the query, because another task needs its place."""
+        """Fails the query, because another task needs its permit."""
         self._close()
         self._reply(None, Outcome.OVERLOAD)
 

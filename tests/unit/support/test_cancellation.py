@@ -207,7 +207,7 @@ def test_a_cancelled_session_does_not_reconnect(messages: list[ManagerMessage]) 
 
 def test_a_cancelled_call_sends_no_answer() -> None:
     """Its session has ended, and would wait for an answer that nobody reads."""
-    node = Mock(_answer=fail_to_clean_up, _serve_call=fail_to_clean_up, _image_slot=nullcontext)
+    node = Mock(_answer=fail_to_clean_up, _serve_call=fail_to_clean_up, _image_permit=nullcontext)
     lost_by_calls = run(
         iterations_that_lose_a_cancellation(lambda: NodeCallHandler.handle(node, NodeCall(task_stats={})))
     )

@@ -1,4 +1,4 @@
-// Parts of the web UI that are loaded when they are first shown. Those that are useful without a connection must not be.
+// Parts of the web UI that are loaded when first shown. Parts that are useful without a connection must not be.
 import { Failure, Loading } from "./parts.js";
 import { html, signal, useEffect } from "./vendor/preact.js";
 

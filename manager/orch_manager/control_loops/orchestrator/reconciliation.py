@@ -1,4 +1,4 @@
-"""One service's reconciliation in a step of the orchestrator: what it reads, what it writes, and what is left for later."""
+"""One service's reconciliation in a step of the orchestrator: what it reads and writes, and what is left for later."""
 
 from __future__ import annotations
 
