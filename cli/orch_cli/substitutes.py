@@ -155,7 +155,7 @@ _KUBECTL: Final = {
     "node uncordon": "use `orch node activate NODE`",
     "rollout history": "use `orch stack history STACK`",
     "rollout restart": "use `orch service restart SERVICE`",
-    "rollout status": "use `orch status STACK`, or `orch service ps SERVICE`",
+    "rollout status": "use `orch explain NAME` for a stack or service, or `orch status`",
     "rollout undo --to-revision": "use --to with a number from `orch stack history STACK`",
     "service scale --replicas": _SCALE,
     "set env": "use `orch service update --env-add KEY=VALUE SERVICE`",

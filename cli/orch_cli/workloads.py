@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import orch
+from orch_cli.substitutes import NOUNS
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_job, is_standalone, is_stopped
 from orch_proto.objects_pb2 import Service, Stack
@@ -23,6 +24,9 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
         NotFound: there is neither.
         InvalidArgument: there are both.
     """
+    kind, _, name = reference.partition("/")
+    if name and NOUNS.get(kind, kind) == "service":  # kubectl's deployment/web
+        return await cluster.services.get(name)
     found: list[Stack | Service] = []
     with suppress(orch.NotFound):
         found.append(await cluster.stacks.get(reference))
@@ -40,11 +44,11 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
 
 @asynccontextmanager
 async def redirecting(cluster: orch.Client, verb: str, reference: str) -> AsyncIterator[None]:
-    """Names the right command if a command for containers or images does not find a stack or service.
+    """Replaces a `NotFound` with an error that names the right command, if the name is that of a stack or service.
 
     Args:
         cluster: is asked only after a `NotFound`.
-        verb: ``start``, ``stop``, ``restart``, ``rm``, ``history`` or ``logs``.
+        verb: ``start``, ``stop``, ``restart``, ``rm``, ``history`` or ``ps``.
         reference: the name that the user gave.
     """
     try:
@@ -58,16 +62,16 @@ async def redirecting(cluster: orch.Client, verb: str, reference: str) -> AsyncI
             kind, command = "stack", _stack_command(verb, name_of(found))
         else:
             kind, command = "service", _service_command(verb, found)
-        if not command or name_of(found) != reference:
+        if not command:
             raise
-        raise orch.NotFound(error.what, f"{reference} is a {kind}", f"use `{command}`") from error
+        raise orch.NotFound(
+            f"`orch {verb}` does not apply to the {kind} {name_of(found)}", "", f"use `{command}`"
+        ) from error
 
 
 def _stack_command(verb: str, name: str) -> str:
     if verb == "restart":
         return f"orch service restart $(orch stack services -q {name})"
-    if verb == "logs":
-        return f"orch logs --stack {name}"
     return f"orch stack {verb} {name}"
 
 
@@ -81,7 +85,7 @@ def _service_command(verb: str, service: Service) -> str:
     """Returns the command that applies a verb to a service, or "" if the user has typed the right one."""
     name = name_of(service)
     stack = service.spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else ""
-    if verb == "logs" or is_standalone(service):
+    if verb == "ps" or is_standalone(service):
         return ""
     if verb in ("restart", "rm"):
         return f"orch service {verb} {name}"

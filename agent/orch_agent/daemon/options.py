@@ -43,6 +43,8 @@ FORWARDING_VARIABLE = "ORCHD_FORWARDING"
 KEEP_LOGS_VARIABLE = "ORCHD_KEEP_LOGS"
 KEEP_LOGS_SIZE_VARIABLE = "ORCHD_KEEP_LOGS_SIZE"
 USERNS_VARIABLE = "ORCHD_USERNS"
+#: The unit files of 0.2.0 have flags such as ``--listen-address``, which keep working.
+_OLD_ADDRESS_FLAG = re.compile(r"^(--(?:advertise|listen|metrics|manager-metrics)-addr)ess(?==|$)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,8 +312,6 @@ def option_parser() -> argparse.ArgumentParser:
         metavar="HOST[:PORT]",
         help="address to listen on when this node is a manager (default %(default)s)",
     )
-    for name in ("metrics", "manager-metrics", "advertise", "listen"):  # the unit files of 0.2.0 have these spellings
-        parser.add_argument(f"--{name}-address", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     parser.add_argument(
         "--deny",
         action="append",
@@ -389,7 +389,7 @@ def option_parser() -> argparse.ArgumentParser:
 def read_options(arguments: list[str]) -> DaemonOptions:
     """Parses the command line."""
     parser = option_parser()
-    values = vars(parser.parse_args(arguments))
+    values = vars(parser.parse_args([_OLD_ADDRESS_FLAG.sub(r"\1", word) for word in arguments]))
     try:
         values["generic_resources"] = parse_offers(values["generic_resources"])
     except ValueError as error:

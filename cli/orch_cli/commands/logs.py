@@ -16,7 +16,6 @@ from orch_cli.options.values import parse_time_range
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
 from orch_cli.output.listing import short_id
 from orch_cli.output.services import note_without_tasks
-from orch_cli.workloads import redirecting
 from orch_docker.documents import timestamp
 from orch_proto.node_pb2 import LogLine
 from orch_support.text import is_decimal
@@ -73,8 +72,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     if _is_same_file(sys.stdout.buffer, sys.stderr.buffer):
         err = out
     try:
-        first = arguments.targets[0] if arguments.targets else ""
-        async with connect(arguments) as cluster, redirecting(cluster, "logs", first):
+        async with connect(arguments) as cluster:
             batches = cluster.tasks.log_batches(
                 *arguments.targets,
                 stack=arguments.stack,

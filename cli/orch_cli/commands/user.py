@@ -96,9 +96,9 @@ async def _run_issue(arguments: argparse.Namespace, *, is_new: bool) -> int:
     unsigned = Context(name, ())  # refuses an unusable name before anything changes
     path = arguments.output or f"{name}.orch-context"
     key = new_key()
-    check_destination(path)
     async with connect(arguments) as cluster:
         role, team = _role_and_team(await cluster.cluster.users(), arguments, is_new=is_new)
+        check_destination(path)
         named = arguments.endpoint or manager_addresses(await cluster.nodes.list())
         endpoints = tuple(str(parse_address(each)) for each in named)
         if not endpoints:

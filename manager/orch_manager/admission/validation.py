@@ -335,7 +335,7 @@ def secret(spec: SecretSpec, *, needs_content: bool = True) -> Problems:
     yield from _template(spec)
     if spec.registry:
         yield (
-            "a secret cannot contain a registry login: upgrade this client, and use orch login or --with-registry-auth"
+            "a secret cannot contain a registry login: upgrade this client, and use orch login, or --with-registry-auth"
         )
 
 

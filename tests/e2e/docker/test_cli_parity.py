@@ -79,7 +79,9 @@ def test_every_verb_exists_or_names_a_substitute(docker: DockerCli) -> None:
             except SystemExit:
                 pass
             except UsageError as error:
-                if error.advice not in SUBSTITUTES.values():
+                if error.advice not in SUBSTITUTES.values() and not error.advice.startswith(
+                    ("use `", "did you mean `")
+                ):
                     missing.append((group, verb))
     assert not missing
 

@@ -6,6 +6,7 @@ import argparse
 from functools import partial
 from typing import Final
 
+import orch
 from orch_cli.connection import apply_to_references, connect
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
@@ -58,7 +59,12 @@ def _configure_top(parser: argparse.ArgumentParser) -> None:
 
 async def _run_top(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        processes = await cluster.tasks.top(arguments.target)
+        try:
+            processes = await cluster.tasks.top(arguments.target)
+        except orch.NotFound as error:
+            if arguments.target in ("node", "nodes", "pod", "pods"):  # as in `kubectl top nodes`
+                error.advice = "for the usage of CPU and memory, use `orch stats`"
+            raise
     print_listing(PROCESSES, PROCESSES.rows(processes, no_trunc=arguments.no_trunc), arguments)
     return 0
 

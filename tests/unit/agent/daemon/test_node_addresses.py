@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.daemon.addresses import NodeAddresses, node_addresses
+from orch_agent.daemon.options import read_options
 from orch_proto.daemon_pb2 import InitClusterRequest
 from orch_rpc.errors import InvalidArgument
 
@@ -90,3 +91,13 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
     """
     command = ["unshare", "--net", "--mount", "sh", "-ec", script, "-", sys.executable, "-c", program]
     subprocess.run(command, cwd=tmp_path, check=True)
+
+
+@pytest.mark.parametrize("suffix", ["addr", "address"])
+def test_the_flags_of_the_previous_release_keep_working(suffix: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """A unit file with ``--listen-address`` starts the new daemon, without a warning."""
+    flags = [f"--advertise-{suffix}", "10.0.0.1", f"--listen-{suffix}=10.0.0.2"]
+    options = read_options([*flags, f"--metrics-{suffix}=10.0.0.3:1", f"--manager-metrics-{suffix}="])
+    assert (options.advertise_address, options.listen_address) == ("10.0.0.1", "10.0.0.2")
+    assert (options.metrics_address, options.manager_metrics_address) == ("10.0.0.3:1", "")
+    assert not capsys.readouterr().err

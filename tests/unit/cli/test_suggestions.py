@@ -1,0 +1,181 @@
+"""A command that a user guesses, or that orch has renamed, fails with advice that works."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+from orch_cli.command_table import GROUPS
+from orch_cli.dispatch import describe_commands, dispatch
+from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.main import main
+from orch_cli.substitutes import NOUNS, RENAMED_FLAGS, SUBSTITUTES
+from support.paths import ROOT
+
+#: What users of Docker, Compose, Swarm and kubectl type, and what the error must name.
+GUESSES = {
+    "get pods": "orch task ls",
+    "get deploy": "orch service ls",
+    "get ingresses": "orch route ls",
+    "get events": "orch events",
+    "describe node one": "orch node inspect",
+    "describe pod/web": "orch task inspect",
+    "describe web": "orch inspect",
+    "delete deployment web": "orch service rm",
+    "delete web": "orch service rm",
+    "create secret generic key": "orch secret create",
+    "apply -f shop.yml": "orch deploy",
+    "cordon one": "orch node update --availability pause",
+    "uncordon one": "orch node activate",
+    "drain one": "orch node drain",
+    "promote web": "orch rollout promote",
+    "init": "orch cluster init",
+    "nodes": "orch node ls",
+    "services": "orch service ls",
+    "ls nodes": "orch node ls",
+    "pod logs web": "orch service logs",
+    "rollout status web": "orch explain",
+    "rollout restart web": "orch service restart",
+    "rollout history web": "orch stack history",
+    "set image web web:2": "orch service update --image",
+    "scale --replicas=3 web": "orch scale SERVICE=REPLICAS",
+    "compose up -d": "orch up",
+    "up -f shop.yml": "-c FILE",
+    "stack logs shop": "orch logs --stack",
+    "stack restart shop": "orch service restart",
+    "service delete web": "orch service rm",
+    "service exec web sh": "orch task exec",
+    "secret edit key": "orch deploy",
+    "container logs web": "orch service logs",
+    "servce ls": "service",
+}
+#: The spellings of 0.2.0, and their replacements.
+RENAMED = {
+    "backup target /mnt/backups": "orch backup target set",
+    "backup target --rm": "orch backup target rm",
+    "backup target --show-key": "orch backup key",
+    "cluster backup file": "orch backup save",
+    "cluster lock": "orch cluster update --autolock",
+    "swarm lock --off": "orch cluster update --autolock=false",
+    "cluster lock --rotate": "orch cluster unlock-key --rotate",
+    "cluster lock --show": "orch cluster unlock-key",
+    "cluster user add ann": "orch user create",
+    "cluster user rm ann": "orch user rm",
+    "domain dns example.com": "orch dns-zone create",
+    "domain ls": "orch dns-zone ls",
+    "team set shop": "orch team update",
+    "service pause web": "orch rollout pause",
+    "service resume web": "orch rollout resume",
+    "service promote web": "orch rollout promote",
+    "stack promote shop": "orch rollout promote",
+    "login --cluster": "leave it out",
+    "logout --cluster": "leave it out",
+    "cluster recover --force": "--yes",
+    "stack rm --volumes -f shop": "--yes",
+    "down --volumes --force": "--yes",
+    "volume failover --force data": "--yes",
+    "cluster update --acme-ca=ca.pem": "--acme-ca-file",
+    "cluster init --datastore-cafile ca.pem": "--datastore-ca-file",
+    "cluster join --datastore-keyfile key.pem": "--datastore-key-file",
+    "context create prod --ca ca.pem": "--ca-file",
+    "deploy --name shop": "--stack",
+    "events --last 5": "--tail",
+}
+
+
+def refusal(line: str) -> UsageError:
+    with pytest.raises(UsageError) as raised:
+        dispatch(line.split())
+    return raised.value
+
+
+@pytest.mark.parametrize(("line", "replacement"), (GUESSES | RENAMED).items())
+def test_the_error_names_the_right_command(line: str, replacement: str) -> None:
+    """A guess or an old spelling changes nothing, and says what to type."""
+    assert replacement in refusal(line).advice
+
+
+def test_the_wording_and_the_exit_statuses(capsys: pytest.CaptureFixture[str]) -> None:
+    """An error in a group names orch once. An unknown flag has Docker's exit status, even if it has a replacement."""
+    assert main(["stack", "frobnicate"]) == EXIT_ERROR
+    assert capsys.readouterr().err == "orch: command 'stack frobnicate' is unknown\n      see `orch stack --help`\n"
+    assert main(["events", "--last", "5"]) == EXIT_UNKNOWN_FLAG
+    assert capsys.readouterr().err == "orch: `orch events` has no flag --last\n      use --tail\n"
+
+
+def test_the_flags_of_another_program_are_left_alone() -> None:
+    """Only orch's own flags are looked up."""
+    assert not isinstance(dispatch(["run", "image", "--force", "--name", "x"]), int)
+
+
+def test_every_row_is_used() -> None:
+    """No row is about a command or flag that exists, and every replacement exists."""
+    for words, advice in SUBSTITUTES.items():
+        if words not in ("backup target", "compose"):
+            assert refusal(words).advice == advice
+    flags = {flag for _, _, parser in describe_commands(shortcuts=False)[1] for flag in parser._option_string_actions}
+    assert set(RENAMED_FLAGS.values()) <= flags
+    assert set(NOUNS.values()) <= GROUPS.keys()
+
+
+# ---- the commands that messages quote ----------------------------------------------------------------
+
+#: A command in backticks, or one that follows a word with which advice introduces it.
+_QUOTED = re.compile(
+    r"(?:`|\$\(|: |\b(?:run|use|see|with|from|or|then|repeat) |^)orch ((?:--stale )?[a-z][^`;,.:)\n]*)"
+)
+#: Advice about an earlier release quotes the commands of that release.
+_OLD_RELEASE = {("manager/orch_manager/upgrade/checks.py", "cluster backup")}
+
+
+def is_name(word: str) -> bool:
+    """Returns whether a word may be the name of a group or command. Prose may follow, as in "orch team for quotas"."""
+    return word != "for" and bool(re.fullmatch(r"[a-z][a-z-]*", word))
+
+
+def texts(path: Path) -> Iterator[str]:
+    """Yields the strings of a Python file, or the lines of another file."""
+    source = path.read_text()
+    if path.suffix != ".py":
+        yield from source.splitlines()
+    elif "orch " in source:
+        nodes = ast.walk(ast.parse(source))
+        yield from (node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
+
+
+def test_messages_quote_only_commands_that_exist() -> None:
+    """Every command that advice names is in the command table, with each of its flags."""
+    flags = {
+        (group, name): parser._option_string_actions.keys()
+        for group, name, parser in describe_commands(shortcuts=False)[1]
+    }
+    commands = {}
+    for group_name, group in GROUPS.items():
+        for name, command in group.commands.items():
+            spellings = [f"{group_name} {each}" for each in (name, *command.aliases)]
+            for spelling in (*spellings, *command.shortcuts, *command.hidden_shortcuts):
+                commands[spelling] = flags.get((group_name, name))
+    first_words = {spelling.split()[0] for spelling in (*commands, *SUBSTITUTES)}
+
+    def exists(words: list[str]) -> bool:
+        for length in (3, 2, 1):
+            if (spelling := " ".join(words[:length])) in commands:
+                used = {word.partition("=")[0] for word in words[length:] if re.match(r"--[a-z]", word)}
+                return commands[spelling] is None or used <= commands[spelling]
+        is_prose = words[0] not in first_words  # as in "orch reads Compose files"
+        return is_prose or " ".join(takewhile(is_name, words)) in GROUPS
+
+    unknown = []
+    for folder in ("agent", "cli", "client", "common", "deploy", "gateway", "manager"):
+        for path in (path for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".js", ".sh")):
+            file = str(path.relative_to(ROOT))
+            for quoted in (match[1] for text in texts(path) for match in _QUOTED.finditer(text)):
+                words = quoted.removeprefix("--stale ").split()
+                if not exists(words) and (file, quoted) not in _OLD_RELEASE:
+                    unknown.append(f"{file}: orch {quoted}")
+    assert not unknown, "\n".join(unknown)
