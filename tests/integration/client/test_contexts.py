@@ -136,7 +136,7 @@ def test_a_context_can_be_exported_and_imported(tmp_path: Path, config_directory
             ("ca", identity.roots_pem),
         ):
             (tmp_path / part).write_bytes(content)
-        files = [word for part in ("cert", "key", "ca") for word in (f"--{part}", str(tmp_path / part))]
+        files = [word for part in ("cert", "key", "ca") for word in (f"--{part}-file", str(tmp_path / part))]
         created = await orch("context", "create", "one", "--endpoint", "tcp://10.0.0.5", "--endpoint", "m2:9", *files)
         assert created.status == 0, created.err
         stored = config_directory / "contexts" / "one.json"

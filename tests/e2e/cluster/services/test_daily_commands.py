@@ -60,12 +60,12 @@ def test_create_and_update_name_each_other(playground: Playground) -> None:
         users = playground.orch("user", "ls", "--format={{.Name}} {{.Role}} {{.Team}} {{.Certificates}}").stdout
         assert "vera deploy verbs 2" in users.splitlines()
 
-    assert "orch dns-zone create verbs.test" in refusal("dns-zone update verbs.test")
-    playground.orch("dns-zone", "create", "verbs.test", "--provider=cname", "--resolver=127.0.0.1")
+    assert "orch dns-zone create verbs.example.com" in refusal("dns-zone update verbs.example.com")
+    playground.orch("dns-zone", "create", "verbs.example.com", "--provider=cname", "--resolver=127.0.0.1")
     try:
-        assert "orch dns-zone update verbs.test" in refusal("dns-zone create verbs.test --provider=cname")
-        playground.orch("dns-zone", "update", "verbs.test")
+        assert "orch dns-zone update verbs.example.com" in refusal("dns-zone create verbs.example.com --provider=cname")
+        playground.orch("dns-zone", "update", "verbs.example.com")
         zones = playground.orch("dns-zone", "ls", "--format={{.Zone}} {{.Provider}} {{.Resolvers}}").stdout
-        assert "verbs.test cname 127.0.0.1" in zones.splitlines()
+        assert "verbs.example.com cname 127.0.0.1" in zones.splitlines()
     finally:
-        playground.orch("dns-zone", "rm", "verbs.test")
+        playground.orch("dns-zone", "rm", "verbs.example.com")
