@@ -18,7 +18,7 @@ EMBEDDED = DatastoreSpec()
 
 
 async def migrate(node: ManagerNode, spec: DatastoreSpec, *options: str) -> CliResult:
-    named = {"prefix": spec.prefix, "cafile": spec.ca_file, "certfile": spec.cert_file, "keyfile": spec.key_file}
+    named = {"prefix": spec.prefix, "ca-file": spec.ca_file, "cert-file": spec.cert_file, "key-file": spec.key_file}
     options += tuple(f"--datastore-{name}={value}" for name, value in named.items() if value)
     target = ",".join(spec.endpoints) or "embedded"
     result = await orch("--host", f"unix://{node.socket}", "cluster", "migrate", "--datastore", target, *options)
