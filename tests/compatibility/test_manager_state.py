@@ -117,7 +117,7 @@ def test_backup(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     clusters[restored.cluster.id]["root_ca"]["join_tokens"] = {"worker": tokens.worker, "manager": tokens.manager}
     del clusters[restored.cluster.id]["meta"], clusters[restored.cluster.id]["schema_version"]  # it was migrated
     # A volume may have moved back since the backup, so a restore must keep its old copies.
-    copies = json.loads(json.dumps(release.expected["objects"]["VolumeCopy"]).replace("_SUPERSEDED", "_DIVERGED"))
+    copies = json.loads(json.dumps(release.expected["objects"]["VolumeCopy"]).replace("_STALE", "_DIVERGED"))
     changed = {"Node": nodes, "Cluster": clusters, "VolumeCopy": copies}
     assert_same_objects(release.expected["objects"] | changed, found)
     worker = IdentityStore(release.unpack("node-2", tmp_path) / "state").load()

@@ -255,7 +255,7 @@ def test_orchd_gives_advice_that_brings_a_cluster_of_0_1_0_here(tmp_path: Path) 
         return runner.failure
 
     asyncio.run(back_up_with_0_2_0())
-    assert "`orch backup save`" in asyncio.run(failure_of_this_version())
+    assert "`orch cluster backup`" in asyncio.run(failure_of_this_version())
     restored = restore(read_backup(io.BytesIO(backup.getvalue())), TOO_OLD.expected["unix_ms"])
     services = {item.id for item in restored.objects if isinstance(item, Service)}
     assert services == TOO_OLD.expected["objects"]["Service"].keys()
