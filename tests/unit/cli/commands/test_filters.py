@@ -128,7 +128,7 @@ def test_all_labels_and_any_name_must_match(tmp_path: Path, command: str) -> Non
         ("service ls", "mode=global", "second"),
         ("service ls", "name=econd", ""),
         ("service ls", "id=fi", "first"),
-        ("secret ls", "names=firs names=second", "second"),
+        ("secret ls", "names=fi names=second", "second"),
         ("node ls", "node.label=keep", "first"),
         ("node ls", "role=manager membership=accepted", "first"),
         ("network ls", "driver=bridge scope=local type=custom", "second"),
