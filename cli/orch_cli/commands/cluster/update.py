@@ -86,7 +86,7 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         "--trusted-proxies",
         action="append",
         metavar="CIDR[,CIDR]",
-        help="proxies in front of the cluster, whose X-Forwarded-For is kept; network:NAME stands for the tasks "
+        help="proxies in front of the cluster, whose X-Forwarded-For is kept; network:NAME means the tasks "
         "of a network; replaces the list (default: none)",
     )
     routes.add_argument(
