@@ -108,7 +108,7 @@ def _node_warnings(
     reasons = sorted(f"{node_name(reader, node.id)}: {pool_problem(node)}" for node in allowed if pool_problem(node))
     detail = f" ({first_few(reasons, _NAMED)})" if reasons else ""
     if allowed and not with_pool and not copies:
-        yield f"the tasks that mount volume {name} will wait, because no node that is eligible for them has btrfs{detail}"
+        yield f"the tasks that mount volume {name} will wait, because none of their eligible nodes has btrfs{detail}"
         return
     data_nodes = [copy.node_id for copy in copies] or sorted(with_pool)[:1]
     if spec.standby_ms and not (data_nodes and all(with_pool - {data_node} for data_node in data_nodes)):

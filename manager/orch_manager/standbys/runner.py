@@ -170,7 +170,7 @@ class _Runner:
             self._changed_nodes.add(event.object_id)
 
     def _note_changes(self) -> None:
-        """Adds the volumes whose standby may be affected by the services and nodes that have changed, or may now work."""
+        """Adds the volumes whose standby may be affected by the changed services and nodes, or may now work."""
         prefixes, nodes = tuple(self._changed_sources), self._changed_nodes
         self._changed_sources, self._changed_nodes = set(), set()
         if not prefixes and not nodes:

@@ -165,7 +165,7 @@ def check_access(
 
 
 def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
-    """Returns the `dependent_tasks` for which a transfer's target must be eligible, and the other members of their pods."""
+    """Returns the `dependent_tasks` for which a transfer's target must be eligible, and the rest of their pods."""
     found: dict[tuple[str, int], Task] = {}
     for task in dependent_tasks(reader, volumes, node_id, with_hindered=False):
         found.setdefault((task.service_name, task.slot), task)
@@ -301,7 +301,7 @@ def _without_containers(tasks: Iterable[Task]) -> list[Task]:
 
 
 def _suits_stable(reader: StoreReader, tasks: Iterable[Task], node_id: str) -> bool:
-    """Returns whether a node is eligible for some tasks if each unfinished release leaves them their earlier placement."""
+    """Returns whether a node is eligible for some tasks if unfinished releases leave them their earlier placement."""
     stable = _with_stable_placement(reader, tasks)
     return bool(stable) and not _obstacle(_with_requirements(stable), _node_infos(reader, [node_id])[0])
 
