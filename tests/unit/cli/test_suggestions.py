@@ -52,7 +52,7 @@ GUESSES = {
     "service exec web sh": "orch task exec",
     "secret edit key": "orch deploy",
     "container logs web": "orch service logs",
-    "servce ls": "service",
+    "servce ls": "service",  # codespell:ignore servce
 }
 #: The spellings of 0.2.0, and their replacements.
 RENAMED = {
