@@ -27,7 +27,7 @@ UPGRADE_CALLS = (
     "Raft.Stream", "Raft.Snapshot", "Raft.Join", "Raft.Probe", "Raft.GetDatastore",
     "Dispatcher.Attach", "Relay.Open", "Relay.FetchImage", "Relay.WantedImages", "CA.IssueNodeCertificate",
     "Control.Get", "Control.List", "Control.ClusterInfo", "Control.GetUnlockKey", "Control.Backup",
-    "Control.Update", "Control.Remove", "Daemon.NodeInfo",
+    "Control.Update", "Control.Remove", "Control.WaitSealed", "Relay.HandOverVolumes", "Daemon.NodeInfo",
 )  # fmt: skip
 #: Messages that are exchanged or stored as JSON, so that the names of their fields and enum values must stay too.
 READ_AS_JSON = ("DatastoreSpec", "NodeInfoResponse", "HostSummary", "MembershipState", "NodeRole")
