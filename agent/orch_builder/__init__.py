@@ -1,5 +1,5 @@
-"""Builds images from Dockerfiles.
+"""Builds container images from Dockerfiles on a node.
 
-`build_session.serve` serves one client, and `builder.Builder` runs its build. Both block, so the agent calls them in a
-worker process.
+`build_session.serve` receives a build request from one client, and `builder.Builder` runs the build. Both block, so the
+agent calls them in a worker process.
 """

@@ -1,4 +1,7 @@
-"""The node's side of the build protocol defined in `orch_model.builds.session`."""
+"""Serves one build client: receives its request and files, runs the build and reports the result.
+
+This is the node's side of the protocol defined in `orch_model.builds.session`.
+"""
 
 import contextlib
 import threading
@@ -33,32 +36,36 @@ from orch_model.images.registries import registry_of
 
 @dataclass(frozen=True, slots=True)
 class BuildEnvironment:
-    """The node resources and policy that a build runs with."""
+    """What the node provides to a build, such as its image store and runtime, and what the build may do."""
 
     #: The image store's directory.
     images: Path
     runtime_socket: Path
-    #: Whether this build may have unconfined steps.
+    #: Whether the node lets this build run privileged steps (`RUN --security=insecure`).
     allows_privileged: bool = False
-    #: The socket of `BuildCallbacks`.
+    #: The socket on which the agent's `BuildCallbacks` server listens, or None outside a cluster.
     callback_socket: Path | None = None
     allows_host_network: bool = False
     network: BuildNetwork | None = None
-    #: The caller's scope. A team gets separate caches and no privileges.
+    #: The caller's team, if any, and the image names that the caller may assign. A team gets separate caches and no
+    #: privileges.
     scope: ImageScope = UNLIMITED
-    #: The client's user ID on the local socket. Empty for a relayed build, which the manager audits.
+    #: The client's user ID if it connected to the node's own socket, for the audit log. Empty if a manager relayed the
+    #: build, because the manager audits those builds.
     local_uid: str = ""
-    #: The runtime's quota group for the steps, if a quota covers the caller's prefix.
+    #: The runtime's quota group in which the RUN steps run, or "" if no quota applies to the caller.
     quota_group: str = ""
-    #: The names to which this build may push: those in a relayed call, which the audit log has recorded.
+    #: The image names that this build may push to. They come from the call that a manager relayed, so the audit log has
+    #: recorded them.
     pushes: tuple[str, ...] = ()
     node_name: str = "this node"
 
 
 def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Path, cancel: Callable[[], None]) -> None:
-    """Runs the client's build and reports progress and the result. Calls `cancel` if the client disconnects.
+    """Receives a client's build request and files, runs the build, and sends back progress and the result.
 
-    `secrets_dir` is a directory on a tmpfs for the build's secrets.
+    `secrets_dir` is a directory on a tmpfs for the build's secrets. `cancel` is called if the client disconnects before
+    the build has finished.
 
     Raises:
         BuildError, ImageError: the build failed.
@@ -112,7 +119,10 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
 
 
 def _check_out(request: BuildRequest, agents: SshAgents, sockets: Path, source: GitSource, directory: Path) -> Path:
-    """Fetches a repository that is a context, with the client's default SSH agent if it has one."""
+    """Checks out a Git repository that serves as a build context, and returns the checkout's path.
+
+    Git authenticates with the client's default SSH agent, if the client forwards one.
+    """
     with contextlib.ExitStack() as exit_stack:
         agent = None
         if agents.has(DEFAULT_AGENT):
@@ -121,7 +131,10 @@ def _check_out(request: BuildRequest, agents: SshAgents, sockets: Path, source: 
 
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
-    """Adds the scope to the client-supplied owner, so that a team cannot access other owners' contexts."""
+    """Returns a context listing whose `owner`, part of its cache key, includes the caller's team.
+
+    The client chooses the owner, so without the team's name a team could reach the cached contexts of others.
+    """
     if not scope.team or not listing.owner:
         return listing
     return ContextListing(f"\0{scope.team}\0{listing.owner}", listing.directory, listing.entries)
@@ -145,13 +158,16 @@ class _Client:
 
 @dataclass(frozen=True, slots=True)
 class _ClientInputs:
-    """What the client provides. The main context has the empty name."""
+    """The Dockerfile, build contexts, credentials and SSH agents that the client provides for a build.
+
+    `build_contexts` is keyed by the context's name, which is "" for the main context.
+    """
 
     dockerfile: str
     build_contexts: Mapping[str, BuildContext]
     credentials: ClientCredentials
     agents: SshAgents
-    #: Where the client's secrets and the sockets of its agents are kept.
+    #: The directory for the client's secrets and for the sockets that forward to its SSH agents.
     secrets_dir: Path
 
 
@@ -240,7 +256,10 @@ def _receive(
     store: BuildContextStore,
     exit_stack: contextlib.ExitStack,
 ) -> BuildContext:
-    """Requests the missing files of a build context from the client and returns the updated context."""
+    """Updates the node's copy of a build context with the files that it lacks, and returns the context.
+
+    The client's listing is compared with the cached copy, and only new and changed files are requested.
+    """
     key = context_key(listing.owner, listing.directory) if listing.owner else ""
     received = exit_stack.enter_context(store.opened(key))
     needed = received.compare(listing.entries)

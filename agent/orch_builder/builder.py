@@ -2,14 +2,14 @@
 
 A step's cache key is a digest of its parent's chain ID and its inputs:
 
-- RUN: the arguments, environment (ENV and declared build arguments), user, working directory, the content of bind
-  mounts, and the targets (but not the content) of cache and secret mounts.
+- RUN: the arguments, environment (ENV and declared build arguments), user, working directory, network and security
+  modes, extra hosts, the content of bind mounts, and the targets (but not the content) of cache and secret mounts.
 - COPY and ADD: the destination, the requested owner and mode, and the sources' names, types, modes, owners, extended
   attributes and content. Timestamps are ignored.
 - WORKDIR, if it creates a directory: the path and owner.
 
 Changing a copied file therefore reruns only that COPY and the steps after it. Instructions that only change the
-configuration are not cached. The cache index is in `orch_images.step_cache`.
+configuration are not cached, except in a classic build. The cache index is in `orch_images.step_cache`.
 """
 
 import re
@@ -44,13 +44,14 @@ from orch_model.builds.dockerfile.parser import Dockerfile, parse
 from orch_model.builds.events import Progress
 
 _DOCKERS_SYNTAX = re.compile(r"(?:^|/)docker/dockerfile(?:-upstream)?(?:[:@]|$)")
-#: Build arguments for the builder itself, which need no ARG. Every image has an inline cache.
+#: Build arguments that configure the builder itself, and so need no ARG. BUILDKIT_INLINE_CACHE has no effect, because
+#: every image has an inline cache.
 _BUILDER_ARGS = frozenset({reproducible.EPOCH_ARG, "BUILDKIT_CONTEXT_KEEP_GIT_DIR", "BUILDKIT_INLINE_CACHE"})
 _NOT_LITERAL = frozenset("$\"'\\")
 
 
 class Builder:
-    """An image builder for one store. Several builds may run concurrently."""
+    """Builds images from Dockerfiles into one image store. Several builds may run concurrently."""
 
     def __init__(
         self,
@@ -70,11 +71,12 @@ class Builder:
             store: receives the built images.
             runner: executes RUN steps.
             fetch_image: pulls missing base images. Without it, a missing image is an error.
-            find_login: returns the credentials for a shared cache.
+            find_login: returns the registry credentials for a shared cache, given the cache's name.
             secrets_dir: a directory on a tmpfs for secret mounts; /dev/shm by default.
-            on_local_base: see `Job.on_local_base`.
-            fetch_base: see `Job.fetch_base`.
-            node_name: what messages call this node.
+            on_local_base: receives the name and ID of each image that a build uses and that did not come from a
+                registry.
+            fetch_base: fetches an image from another node by name. Returns its ID, or "" if no node offers it.
+            node_name: this node's name in error messages.
         """
         self._on_local_base = on_local_base
         self._fetch_base = fetch_base
@@ -201,10 +203,11 @@ class Builder:
         return info
 
     def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
-        """Registers the final stage as an image."""
+        """Stores the result of the final stage as an image, tags it with `names` and returns it."""
         step = _start_own_step(job, "exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
-        if job.platform:  # As in BuildKit, this applies even if the last stage is based on another platform.
+        # As in BuildKit, the image is marked with the requested platform even if its last stage is based on another.
+        if job.platform:
             target = parse_platform(job.platform)
             config = replace(config, architecture=target.architecture, variant=target.variant)
         created, history = state.created, state.history
@@ -222,7 +225,10 @@ class Builder:
 
 
 def _start_own_step(job: Job, text: str) -> StepProgress:
-    """Starts a step that is not in the Dockerfile. A classic build reports only instructions."""
+    """Starts reporting the progress of a step that is not in the Dockerfile, such as "exporting to image".
+
+    A classic build reports only Dockerfile instructions, so there the step's progress is discarded.
+    """
     log = StepLog(lambda _event: None) if job.classic else job.log
     return log.start_step(text)
 
@@ -235,7 +241,9 @@ def _import_caches(job: Job, names: Sequence[str]) -> None:
 
 
 def _check_values(dockerfile: Dockerfile, needed: Sequence[stages.Stage]) -> None:
-    """Validates literal values up front, so that a typo fails the build before any step runs.
+    """Validates the configuration instructions and mount options that contain no variables.
+
+    This runs up front, so that a typo fails the build before any step has run.
 
     Raises:
         DockerfileError: a value is invalid.

@@ -20,7 +20,11 @@ class ContextError(BuildError):
 
 
 class PartialContext(BuildError):
-    """Raised to make the client build again with the whole of its contexts."""
+    """Raised when a build may need files that the client left out of its contexts.
+
+    The client sends only the paths that the Dockerfile reads, but a base image's ONBUILD trigger may read others. On
+    this error, the client builds again with the whole contexts.
+    """
 
 
 class StageStopped(BuildError):

@@ -26,19 +26,21 @@ from orch_images.tar.reader import TarEntryKind, TarStream
 _FULL_NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
 _LINKS_MAX = 8
-#: Lists the digests of the image's original manifest and indexes. Only archives sent between nodes have it.
+#: The archive member that lists the digests of the image's original manifest and indexes. Only archives sent between
+#: nodes have it.
 ORIGIN_MEMBER = "origin.json"
 ORIGIN_DOCUMENTS_MAX = 16
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedImage:
-    """An image whose layers are in the store, ready to be registered."""
+    """An image read from an archive, whose layers are in the store but which is not registered yet."""
 
     config_raw: bytes
     manifest_raw: bytes
     references: tuple[reference.Reference, ...]
-    #: The original manifest and indexes, if another node sent the image or its name has a digest. See `origin`.
+    #: The original manifest and indexes, if another node sent the image or its name has a digest. See the `origin`
+    #: module.
     documents: tuple[bytes, ...] = ()
 
 
@@ -97,7 +99,8 @@ def _unpack(
     for blob, diff_id, chain_id in zip(image.layers, document.diff_ids, chains, strict=True):
         if layers.get(chain_id):
             continue
-        if blob.digest is not None and blob.digest != diff_id:  # otherwise unpacking verifies the same digest
+        # If the two digests are equal, unpacking verifies the blob anyway.
+        if blob.digest is not None and blob.digest != diff_id:
             members.check(blob.member, blob.digest)
         parents = chains[: chains.index(chain_id)]
         layers.unpack(
@@ -171,7 +174,11 @@ def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
 def _oci_image(
     members: "_Members", index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
 ) -> _ArchivedImage | None:
-    """Returns the best image for this node. An index may list platforms that were not saved."""
+    """Returns the image in an OCI layout's index that best matches this node's platform.
+
+    Platforms that the index lists but the archive lacks are skipped. Falls back to an image that this node cannot run,
+    and returns None if it finds no image.
+    """
     documents: list[bytes] = []
 
     def fetch(entry: manifests.Descriptor) -> bytes | None:
@@ -200,7 +207,10 @@ def _oci_image(
 
 
 def _names_of(descriptor: Mapping[str, Any], digest: str) -> tuple[reference.Reference, ...]:
-    """Returns the image name from the annotations. A bare tag is ignored, because it has no repository."""
+    """Returns the image name in the annotations of an index entry, as a tuple with one name or none.
+
+    A bare tag is ignored, because it has no repository.
+    """
     annotations = _mapping(descriptor.get("annotations"), "annotations")
     full = annotations.get(_FULL_NAME) or annotations.get(_REF_NAME) or ""
     text = _text(full, "annotations")
@@ -211,7 +221,7 @@ def _names_of(descriptor: Mapping[str, Any], digest: str) -> tuple[reference.Ref
 
 
 class _Region:
-    """Reads one member of the outer tar."""
+    """A reader for one file of an image archive, which is a byte range of the spooled copy."""
 
     def __init__(self, file: BinaryIO, offset: int, size: int) -> None:
         self._file = file
@@ -231,7 +241,10 @@ class _Region:
 
 
 class _Members:
-    """Random access to the files of the outer tar, which are spooled to disk uncompressed."""
+    """Provides random access by name to the files in an image archive.
+
+    The archive is a stream, so its files are first spooled to a temporary file, uncompressed.
+    """
 
     def __init__(self, source: BinaryIO, staging: Path, limits: ArchiveLimits) -> None:
         self._limits = limits
@@ -314,7 +327,7 @@ class _Members:
         return raw
 
     def check(self, name: str, digest: str) -> None:
-        """Verifies a member's content against a digest."""
+        """Verifies the content of the archive's file `name`, and raises `DigestMismatch` if it differs."""
         reader = HashingReader(self.open(name))
         reader.drain()
         if reader.digest() != digest:
@@ -322,7 +335,10 @@ class _Members:
 
 
 def _joined(name: str, target: str) -> str:
-    """Resolves a link inside the archive. The result is only a lookup key, never a file system path."""
+    """Returns the normalised archive path that `target` refers to, relative to the link `name`.
+
+    The result is only used to look up a member of the archive, never as a file system path.
+    """
     parts = [] if target.startswith("/") else name.split("/")[:-1]
     for part in target.split("/"):
         if part == "..":
@@ -333,7 +349,14 @@ def _joined(name: str, target: str) -> str:
 
 
 def _reference(text: str, digest: str | None = None) -> reference.Reference:
-    """Parses the name of an image. It may contain only `digest`, because nodes trust the digests in their store."""
+    """Parses an image name found in an archive, and checks any digest in the name against `digest`.
+
+    Nodes trust the digests in their store, so an archive must not be able to claim another image's digest.
+
+    Raises:
+        ArchiveRefused: the name is invalid.
+        DigestMismatch: the name has a different digest.
+    """
     try:
         name = reference.parse(text)
     except InvalidReference as error:

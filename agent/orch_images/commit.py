@@ -1,4 +1,4 @@
-"""Creates an image from a container's image and its changes."""
+"""Creates an image from a container's image and the container's changes, like `docker commit`."""
 
 import hashlib
 import io
@@ -13,11 +13,13 @@ from orch_images.store import ImageStore
 def commit(
     store: ImageStore, parent: ImageInfo, tar: io.BufferedReader, name: str, *, config: ImageConfig, message: str
 ) -> ImageInfo:
-    """Adds a layer to `parent`, and returns the new image. Its name may be empty.
+    """Creates and returns an image that consists of `parent` with `tar` as an additional layer.
+
+    The new image is tagged with `name`, unless that is empty. `message` becomes the comment in its history.
 
     Raises:
         ArchiveRefused: the layer is too large.
-        InvalidReference, NotPermitted: the name is malformed or out of scope.
+        InvalidReference, NotPermitted: the name is malformed, or the caller may not assign it.
     """
     names = store.permitted((reference.parse(name),) if name else ())
     diff_ids = (*parent.diff_ids, f"sha256:{hashlib.file_digest(tar, 'sha256').hexdigest()}")
@@ -28,7 +30,7 @@ def commit(
         store.layers.unpack(tar, diff_id=diff_ids[-1], chain_id=chain_id, parents=parents, limits=DEFAULT_UNPACK_LIMITS)
         history = store.document(parent).history
         if not history:
-            # Steps are matched to layers by position, so the new step needs a blank one for each layer below it.
+            # History entries are matched to layers by position, so each lower layer needs a blank entry.
             history = (HistoryEntry("", empty_layer=False),) * len(parents)
         document = ConfigDocument(config, diff_ids, (*history, step), step.created, parent.id)
         info = store.register(write_config(document), references=names)
@@ -38,7 +40,11 @@ def commit(
 
 
 def overridden(base: ImageConfig, new: ImageConfig) -> ImageConfig:
-    """Returns `base` with the settings that `new` has. As in Docker, an entrypoint discards the command."""
+    """Merges two image configurations for a commit. Settings that `new` has override those of `base`.
+
+    Environment variables, labels, ports and volumes are combined. As in Docker, a new entrypoint discards the command
+    of `base`.
+    """
     env_by_name = {entry.partition("=")[0]: entry for entry in (*base.env, *new.env)}
     return replace(
         base,

@@ -24,10 +24,11 @@ def of_bytes(content: bytes) -> str:
 
 
 def hex_of(digest: str) -> str:
-    """Returns the hexadecimal part of a digest.
+    """Returns the hexadecimal part of a `sha256:` digest.
 
     Raises:
-        ArchiveRefused: it is not a sha256 digest; this also keeps names with slashes out of paths.
+        ArchiveRefused: the text is not a SHA-256 digest. This check also keeps slashes out of the paths built from
+            digests.
     """
     match = _DIGEST.match(digest)
     if not match:
@@ -41,7 +42,7 @@ def chain_ids(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
     """Returns the chain ID of each layer, lowest first (OCI image specification, config.md, "Layer ChainID")."""
     chains: list[str] = []
     for diff_id in diff_ids:
-        hex_of(diff_id)  # The config is untrusted, and this refuses anything but a digest.
+        hex_of(diff_id)  # The config is untrusted, so check that the diff ID really is a digest.
         chains.append(of_bytes(f"{chains[-1]} {diff_id}".encode()) if chains else diff_id)
     return tuple(chains)
 

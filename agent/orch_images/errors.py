@@ -31,7 +31,7 @@ class ImageNotFound(ImageError):
 
 
 class NotPermitted(ImageError):
-    """Raised for a name outside the caller's scope, or a privilege that a build does not have."""
+    """Raised for an image name that the caller may not use, or a privilege that a build does not have."""
 
 
 class ImageInUse(ImageError):
@@ -43,7 +43,7 @@ class DiskFull(ImageError):
 
 
 class ArchiveRefused(ImageError):
-    """Raised when an archive is rejected while it is being read."""
+    """Raised when an archive or layer is malformed, unsafe or in an unknown format."""
 
 
 class DigestMismatch(ArchiveRefused):
@@ -63,7 +63,10 @@ class ImageDamaged(StoreCorrupt, ImageNotFound):
 
 
 def changed_layer_error(diff_id: str) -> DigestMismatch:
-    """Returns the error for a layer whose tar cannot be reproduced, because it was modified or has no tar record."""
+    """Returns the error for a stored layer whose original tar cannot be reproduced.
+
+    That happens if the layer's files were modified, or if its tar record, which has the original headers, is missing.
+    """
     return DigestMismatch(
         f"cannot reproduce the layer {diff_id[:19]}: its files or its tar record have changed; remove the "
         "image from this node, and load, pull or build it again"

@@ -28,13 +28,13 @@ Write = Callable[[bytes], object]
 
 
 class ArchiveWriter:
-    """A writer of one image archive.
+    """Streams images from the store as one tar archive, for `orch image save` or a transfer between nodes.
 
     Args:
         store: the store that holds the images.
         write: receives the archive in chunks.
         leave_out: the chain IDs of layers that the recipient already has.
-        with_origins: whether to include the registry's manifests, for a transfer to another node.
+        with_origins: whether to include the registry's original manifests and indexes, for a transfer to another node.
     """
 
     def __init__(
@@ -82,12 +82,19 @@ class ArchiveWriter:
         return list(by_id.values())
 
     def _origins(self, image: ImageInfo) -> list[str]:
-        """Writes the image's original manifest and indexes for the receiving node, and returns their digests."""
+        """Adds an image's original registry manifest and indexes to the archive, and returns their digests.
+
+        The receiving node uses them to verify the image against a registry digest.
+        """
         raws = self._store.origins_raw(image)[:ORIGIN_DOCUMENTS_MAX]
         return [str(self._blob(digests.of_bytes(raw), raw, OCI_MANIFEST)["digest"]) for raw in raws]
 
     def _image(self, image: ImageInfo, tags: list[str]) -> tuple[dict[str, object], list[dict[str, object]]]:
-        """Writes an image's files and returns its entries in manifest.json and in index.json."""
+        """Adds an image's config, layers and manifest to the archive.
+
+        Returns the image's entry for manifest.json, and its descriptors for index.json (one per tag, or a single
+        unnamed one).
+        """
         config_raw = self._store.config_raw(image)
         config = self._blob(image.id, config_raw, OCI_CONFIG)
         layers = [
@@ -106,8 +113,12 @@ class ArchiveWriter:
         return entry, named or [manifest]
 
     def _write_layer(self, chain_id: str, diff_id: str) -> dict[str, object]:
-        """Writes a layer unless it is omitted or already in the archive, and returns its descriptor."""
-        if chain_id in self._leave_out or diff_id in self._written:  # nodes do not read the size of an omitted layer
+        """Adds a layer's tar to the archive and returns its descriptor.
+
+        The tar is not written if the recipient has the layer, or the archive already contains it.
+        """
+        # The receiving node does not read the size of an omitted layer.
+        if chain_id in self._leave_out or diff_id in self._written:
             return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": self._written.get(diff_id, 0)}
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
             digest = hashlib.sha256()

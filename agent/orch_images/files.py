@@ -23,7 +23,9 @@ _RENAME_EXCHANGE = 2  # include/uapi/linux/fs.h
 
 
 def require_space(path: Path | int, needed_bytes: int = 0) -> None:
-    """Checks that `needed_bytes` and the reserve fit on the file system of a path or file descriptor.
+    """Checks that a file system has room for `needed_bytes` on top of the space that must stay free.
+
+    `path` is any path or file descriptor on that file system.
 
     Raises:
         DiskFull: there is not enough space.
@@ -48,7 +50,7 @@ def sync_tree(path: Path) -> None:
 
 
 def exchange(first: Path, second: Path) -> None:
-    """Swaps two paths in one step, which a power loss cannot divide."""
+    """Swaps two paths atomically, so that not even a power loss leaves the swap half done."""
     if _libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), str(second))
@@ -56,7 +58,10 @@ def exchange(first: Path, second: Path) -> None:
 
 @contextlib.contextmanager
 def locked(path: Path, *, shared: bool = False) -> Iterator[None]:
-    """Holds the lock file `path`, waiting for other processes and threads to release it."""
+    """Holds an exclusive or shared lock on the file `path`, waiting until the lock is available.
+
+    The lock applies between threads as well as between processes.
+    """
     with path.open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX)
         yield
@@ -121,7 +126,7 @@ def tree_bytes(directory: Path) -> int:
 
 @contextlib.contextmanager
 def opened_directory(path: Path) -> Iterator[int]:
-    """Yields a descriptor of a directory. Raises OSError."""
+    """Opens a directory and yields its file descriptor. Raises OSError if it cannot be opened."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield descriptor

@@ -11,7 +11,8 @@ from orch_images.model import ImageConfig
 from orch_kernel.private_root import outside
 from orch_model.images.platforms import PORTABLE, ImagePlatform, normal_architecture, requested_platform
 
-#: The flags in /proc/cpuinfo that each variant adds (x86-64 psABI, "Micro-architecture levels"; Linux, elf_hwcaps.rst).
+#: The flags in /proc/cpuinfo that each CPU variant requires beyond the previous variant (x86-64 psABI,
+#: "Micro-architecture levels"; Linux, elf_hwcaps.rst).
 _LEVELS = {
     "amd64": {
         "v2": "cx16 lahf_lm popcnt pni sse4_1 sse4_2 ssse3",
@@ -42,7 +43,7 @@ def host_platform() -> ImagePlatform:
 
 
 def parse_platform(text: str = "") -> ImagePlatform:
-    """Returns the platform selected by `--platform`. The default is this node's, without optional CPU features.
+    """Parses a `--platform` value. An empty value means this node's platform, without optional CPU features.
 
     Raises:
         InvalidReference: the text is not a platform.
@@ -54,7 +55,10 @@ def parse_platform(text: str = "") -> ImagePlatform:
 
 
 def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
-    """Returns the platforms that satisfy a request, best first. The default is all that this node can run.
+    """Returns the image platforms that are acceptable for a requested platform, best first.
+
+    These are the requested platform and its older variants. An empty request accepts everything that this node can run,
+    and `PORTABLE` only what needs no optional CPU features.
 
     Raises:
         InvalidReference: the request is not a platform.
@@ -65,6 +69,9 @@ def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
 
 
 def is_accepted(config: ImageConfig, accepted: Sequence[ImagePlatform]) -> bool:
-    """Returns whether an image's architecture is accepted. Variants are ignored, because many configs omit them."""
+    """Returns whether an image's OS and architecture match one of the `accepted` platforms.
+
+    CPU variants are ignored, because many image configs omit them.
+    """
     found = ImagePlatform.of(config.os, config.architecture)
     return any(found.os == item.os and found.architecture in ("", item.architecture) for item in accepted)

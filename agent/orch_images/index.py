@@ -16,7 +16,7 @@ _BACKUP_SUFFIX = ".backup"
 
 @dataclass(frozen=True, slots=True)
 class IndexEntry:
-    """One image in the index."""
+    """The store's record of one image: its ID, layers, size and original manifest digest."""
 
     id: str
     chain_ids: tuple[str, ...]
@@ -26,13 +26,16 @@ class IndexEntry:
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """The whole index: images by ID, IDs by canonical reference."""
+    """The table of all images in a node's store and their names.
+
+    `images` is keyed by image ID. `references` maps each fully qualified name to an image ID.
+    """
 
     images: Mapping[str, IndexEntry] = field(default_factory=dict)
     references: Mapping[str, str] = field(default_factory=dict)
     #: When each reference was last assigned, in Unix milliseconds.
     tagged_at: Mapping[str, int] = field(default_factory=dict)
-    #: The references with a digest that came from an archive, and that no pull has confirmed.
+    #: The digest references (`name@sha256:…`) that came from an archive, and that no pull has confirmed.
     loaded: frozenset[str] = frozenset()
 
     def names_of(self, image_id: str) -> tuple[str, ...]:
@@ -42,7 +45,10 @@ class Index:
     def with_image(
         self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int, *, is_loaded: bool = False
     ) -> "Index":
-        """Returns a copy of the index with an image added and the names assigned to it at the given time."""
+        """Returns a copy of the index with an image added, and `names` assigned to it at the given time.
+
+        `is_loaded` means that the image came from an archive, so its new digest references are marked as unconfirmed.
+        """
         new_digests = {name for name in names if "@" in name and name not in self.references}
         return Index(
             {**self.images, entry.id: entry},
@@ -52,9 +58,10 @@ class Index:
         )
 
     def next_tag_time(self, names: tuple[str, ...]) -> int:
-        """Returns the Unix time in milliseconds to record for a new tag.
+        """Returns the time to record for assigning `names` to an image now, in Unix milliseconds.
 
-        It is always later than the names' previous assignment, even if that came from a node whose clock is ahead.
+        The result is always later than the names' previous assignment, even if that came from a node whose clock is
+        ahead.
         """
         return max([now_unix_ms(), *(self.tagged_at.get(name, 0) + 1 for name in names)])
 
@@ -98,7 +105,7 @@ def _parse(path: Path) -> Index | None:
             image_id: IndexEntry(image_id, tuple(item["chain_ids"]), item["size_bytes"], item["manifest_digest"])
             for image_id, item in raw["images"].items()
         }
-        # The lookup makes a name without an image count as damage.
+        # The lookup raises KeyError for a name without an image, so that such an index counts as damaged.
         references = {name: images[image_id].id for name, image_id in raw["references"].items()}
         return Index(images, references, dict(raw["tagged_at"]), frozenset(raw.get("loaded", ())))
     except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
@@ -106,7 +113,7 @@ def _parse(path: Path) -> Index | None:
 
 
 def write(path: Path, index: Index, *, durable: bool) -> None:
-    """Replaces the index."""
+    """Atomically replaces the index file and its backup copy. With `durable`, the index is synced to disk."""
     raw = {
         "version": _VERSION,
         "images": {

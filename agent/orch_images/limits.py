@@ -48,7 +48,7 @@ class ArchiveLimits:
     #: The size of a manifest, config or index. The distribution specification suggests this limit for manifests.
     document_bytes: int = 4 * MEBIBYTE
 
-    #: The number of labels of one image. Each list of the node's images includes them.
+    #: The number of labels of one image. This is limited because every listing of the node's images includes them.
     labels: int = 1_000
 
     #: The number of volumes that one image declares. The node creates them for each task.
@@ -66,5 +66,6 @@ XZ_MEMORY_BYTES = 256 * MEBIBYTE
 ZSTD_WINDOW_BYTES = 512 * MEBIBYTE
 #: The maximum compression ratio. Ordinary files reach about 10:1, and gzipped zeros reach 1,000:1.
 EXPANSION_RATIO = 200
-#: Output allowed on top of the ratio, for layers with preallocated files such as an empty database.
+#: The output that decompression may produce beyond `EXPANSION_RATIO`, for layers with preallocated files such as an
+#: empty database.
 EXPANSION_ALLOWANCE_BYTES = 1 * GIBIBYTE

@@ -41,7 +41,7 @@ def find_image(table: Index, name_or_id: str) -> IndexEntry:
 def stored_name(table: Index, name: str) -> str | None:
     """Returns the canonical reference under which the index stores `name`, or None."""
     if name.startswith("sha256:") and _ID.match(name):
-        return None  # also a valid tag of the repository "sha256", which must not shadow an ID
+        return None  # Such an ID is also a valid tag of a repository named "sha256", which must not shadow it.
     try:
         parsed = reference.parse(name)
     except InvalidReference:
@@ -66,7 +66,10 @@ def _by_id(table: Index, text: str) -> tuple[IndexEntry, ...]:
 
 
 def names_removed_with(name: str, names: Collection[str]) -> tuple[str, ...]:
-    """Returns the references to remove for `name`. A repository's last tag takes its digest references with it."""
+    """Returns which of an image's `names` to remove when the user removes `name`.
+
+    That is `name` itself and, if no other tag of its repository remains, the repository's digest references.
+    """
     repository = reference.parse(name).name
     alike = [other for other in names if other != name and reference.parse(other).name == repository]
     has_other_tag = any("@" not in other for other in alike)
@@ -74,7 +77,10 @@ def names_removed_with(name: str, names: Collection[str]) -> tuple[str, ...]:
 
 
 def has_several_names(names: Collection[str]) -> bool:
-    """Returns whether references span several tags or repositories. As in Docker, digests do not count."""
+    """Returns whether an image's references include more than one tag or more than one repository.
+
+    As in Docker, a digest reference does not count as a tag.
+    """
     tags = [name for name in names if "@" not in name]
     return len(tags) > 1 or len({reference.parse(name).name for name in names}) > 1
 

@@ -30,7 +30,7 @@ _INDEX_ENTRIES = 1000
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """A reference to content by digest and size."""
+    """An OCI descriptor, which refers to a blob or manifest by its digest, size and media type."""
 
     digest: str
     size_bytes: int
@@ -41,7 +41,7 @@ class Descriptor:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """One image for one platform."""
+    """A parsed image manifest: the descriptors of the config and layers of an image for one platform."""
 
     config: Descriptor
     layers: tuple[Descriptor, ...]
@@ -49,14 +49,17 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True)
 class ImageIndex:
-    """A list of manifests and nested indexes."""
+    """A parsed OCI index or Docker manifest list, whose entries are manifests and nested indexes."""
 
     entries: tuple[Descriptor, ...]
 
     def platforms(self) -> list[ImagePlatform]:
-        """Returns the platforms that it offers. An entry without one, such as a nested index, may be for any."""
+        """Returns the platforms for which this index has images.
+
+        An entry that states no platform, such as a nested index, is reported as `ANY_PLATFORM`.
+        """
         stated = (entry.platform or ANY_PLATFORM for entry in self.entries)
-        return [platform for platform in stated if platform.os != "unknown"]  # without attestations
+        return [platform for platform in stated if platform.os != "unknown"]  # Attestations have the OS "unknown".
 
 
 class NotAnImage(ArchiveRefused):
@@ -94,13 +97,13 @@ def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
 
 
 def write_index(entries: Sequence[Descriptor]) -> bytes:
-    """Returns an OCI index that lists each of the entries once."""
+    """Returns the JSON of an OCI index that lists the entries, without duplicates."""
     listed = [descriptor_json(entry) for entry in dict.fromkeys(entries)]
     return _encode({"schemaVersion": _SCHEMA_VERSION, "mediaType": OCI_INDEX, "manifests": listed})
 
 
 def write_manifest(manifest: Manifest) -> bytes:
-    """Returns an OCI manifest."""
+    """Serialises a manifest as OCI JSON."""
     blobs = {"config": descriptor_json(manifest.config), "layers": [*map(descriptor_json, manifest.layers)]}
     return _encode({"schemaVersion": _SCHEMA_VERSION, "mediaType": OCI_MANIFEST, **blobs})
 
@@ -118,9 +121,10 @@ def _encode(document: Mapping[str, object]) -> bytes:
 
 
 def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> list[Descriptor]:
-    """Returns the entries for the accepted platforms, best first.
+    """Returns the index entries that match the accepted platforms, best first.
 
-    Entries without a platform, such as nested indexes, come after the preferred architecture and before 32-bit ones.
+    Entries without a platform, such as nested indexes, come after the preferred architecture and before 32-bit
+    architectures.
     """
     preferred = sum(item.architecture == accepted[0].architecture for item in accepted)
     order = (*accepted[:preferred], None, *accepted[preferred:])
@@ -130,12 +134,15 @@ def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> 
 def search(
     index: ImageIndex, accepted: Sequence[ImagePlatform], fetch: Callable[[Descriptor], bytes | None]
 ) -> Iterator[tuple[bytes, Manifest]]:
-    """Yields the image manifests for the accepted platforms, best first, each with its bytes.
+    """Searches an index for the images of the accepted platforms, and yields their manifests, best first.
 
     Args:
         index: where the search starts. Nested indexes are searched too.
         accepted: platforms, best first.
-        fetch: returns the verified document of an entry, or None to skip it.
+        fetch: returns the verified document of an entry, or None to skip the entry.
+
+    Yields:
+        The raw bytes of each manifest, and its parsed form.
 
     Raises:
         ArchiveRefused: a document is malformed, or there are too many.

@@ -80,7 +80,7 @@ class ImageInfo:
     size_bytes: int
     #: RFC 3339 time from the config; empty when it has none.
     created: str
-    #: The digest of its original manifest; empty for images built or imported on this node.
+    #: The digest of the image's original manifest; empty for images built or imported on this node.
     manifest_digest: str = ""
 
 
@@ -96,13 +96,13 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class ConfigDocument:
-    """A parsed and validated config document."""
+    """A parsed OCI image config: the container settings, the layers' diff IDs and the build history."""
 
     config: ImageConfig
     diff_ids: tuple[str, ...]
     history: tuple[HistoryEntry, ...]
     created: str
-    #: The ID of the image whose container was committed.
+    #: For an image committed from a container, the ID of that container's image.
     parent: str = ""
 
 
@@ -183,7 +183,7 @@ def write_config(document: ConfigDocument) -> bytes:
         "rootfs": {"type": "layers", "diff_ids": list(document.diff_ids)},
         "history": [_write_history(entry) for entry in document.history],
     }
-    # Other empty values are left out, but these two must not read back as unset.
+    # Other empty values are left out, but an empty Cmd or Entrypoint differs from an unset one.
     if config.cmd is not None and not config.cmd:
         top["config"]["Cmd"] = []
     if config.entrypoint is not None and not config.entrypoint:
@@ -274,7 +274,10 @@ class _Reader:
         return _Fields(self.mapping(value, path))
 
     def command(self, value: object, path: str) -> Sequence[str] | None:
-        """Returns an argument list. Docker also accepts a single string."""
+        """Validates a JSON value as an argument list and returns it, or None if the value is null.
+
+        As in Docker, a single string counts as a list with one argument.
+        """
         return self.strings([value] if isinstance(value, str) else value, path)
 
     def sequence(self, value: object, path: str) -> Sequence[Any]:

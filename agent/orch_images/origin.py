@@ -1,8 +1,8 @@
 """Links an image to its registry digests through its original manifest and indexes.
 
-A deployment pins `registry/name@sha256:…`. That digest identifies an index or manifest, which identifies the config,
-which identifies the layers. A node that receives an image from a peer verifies this chain, so it need not trust the
-peer.
+A deploy pins an image as `registry/name@sha256:…`. That digest identifies an index or manifest, which identifies the
+config, which identifies the layers. A node that receives an image from a peer verifies this chain, so it need not trust
+the peer.
 """
 
 import contextlib
@@ -16,7 +16,10 @@ from orch_images.reference import Reference
 
 
 def referring_documents(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]:
-    """Returns the documents that refer to an image directly or indirectly, manifest first.
+    """Returns the manifests and indexes among `documents` that lead to the image with this ID.
+
+    The manifests whose config is the image's come first, followed by the indexes that list them, directly or through
+    other indexes.
 
     Raises:
         ArchiveRefused: a document is malformed.
@@ -36,9 +39,11 @@ def referring_documents(image_id: str, documents: Collection[bytes]) -> tuple[by
 
 
 def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...]:
-    """Returns the digest reference in `name`, if any, given the documents from `referring_documents`.
+    """Verifies the digest in the name of an image that another node has sent, and returns the names to store.
 
-    The other documents give no names: anyone can write an index that lists this image next to their own.
+    `documents` are the image's manifest and indexes from `referring_documents`. The result is `name` without its tag,
+    or empty if `name` has no digest. The digests of the other documents never become names, because anyone can write an
+    index that lists this image next to an image of their own.
 
     Raises:
         DigestMismatch: the digest in `name` matches none of the documents.
@@ -51,7 +56,11 @@ def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...
 
 
 def stored_below(roots: Collection[str], image_ids: Collection[str], find: Callable[[str], bytes | None]) -> set[str]:
-    """Returns the digests of the stored indexes among `roots` and below them, and of the manifests of `image_ids`."""
+    """Returns the digests of the stored indexes and manifests that are reachable from the digests `roots`.
+
+    A manifest is included only if its image is among `image_ids`. `find` returns a stored document by digest, or None
+    if it is missing.
+    """
     found: set[str] = set()
     pending = list(roots)
     while pending:

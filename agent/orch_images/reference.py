@@ -23,7 +23,7 @@ _DIGEST = re.compile(r"sha256:[0-9a-f]{64}\Z")
 
 @dataclass(frozen=True, slots=True, order=True)
 class Reference:
-    """A complete name: registry, repository, and a tag or a digest (or both)."""
+    """A fully qualified image name: registry, repository, and a tag or a digest (or both)."""
 
     registry: str
     repository: str
@@ -91,7 +91,7 @@ def parse(text: str) -> Reference:
 
 
 def of_registry(registry: str) -> Reference:
-    """Returns a reference to a whole registry.
+    """Returns a `Reference` that names only a registry host, with no repository or tag.
 
     Raises:
         InvalidReference: the text is not a host with an optional port.
@@ -102,7 +102,11 @@ def of_registry(registry: str) -> Reference:
 
 
 def _split_registry(path: str) -> tuple[str, str]:
-    """Splits off the registry: a first component that is `localhost` or has a dot, port or capital letter."""
+    """Splits an image name without tag or digest into its registry and its repository.
+
+    The first component is the registry if it is `localhost` or has a dot, a port or a capital letter. Otherwise the
+    registry is Docker Hub.
+    """
     first, slash, rest = path.partition("/")
     looks_like_host = first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()
     if slash and looks_like_host:

@@ -1,4 +1,4 @@
-"""Remembers the digests of parts of a tree, because computing them again would be most of a warm build."""
+"""Caches the content digests of COPY sources, because hashing them again would dominate a cached build."""
 
 import json
 from collections.abc import Callable
@@ -13,13 +13,19 @@ _DIGESTS_MAX = 64
 
 
 class RememberedDigests:
-    """The latest digests, in a file in `directory`. Whoever changes the tree must call `forget` first."""
+    """A small cache of digests computed from a file tree, stored as `digests.json` in `directory`.
+
+    Only the most recently added digests are kept. Code that changes the tree must call `forget` first.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "digests.json"
 
     def get(self, subject: object, compute: Callable[[], str]) -> str:
-        """Returns a digest. `subject` is a JSON value with everything that it depends on, apart from the tree."""
+        """Returns the cached digest for `subject`, calling `compute` and caching the result on a miss.
+
+        `subject` is a JSON value with everything that the digest depends on, apart from the tree's content.
+        """
         key = digests.of_bytes(json.dumps(subject).encode())
         try:
             known = msgspec.json.decode(self._path.read_bytes(), type=dict[str, str])
@@ -31,5 +37,5 @@ class RememberedDigests:
         return known[key]
 
     def forget(self) -> None:
-        """Drops all digests."""
+        """Deletes all cached digests."""
         self._path.unlink(missing_ok=True)

@@ -16,13 +16,13 @@ from orch_model.images.platforms import ImagePlatform
 
 
 def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool = False) -> ImageInfo:
-    """Returns the best local image for a name.
+    """Returns the stored image with this name that best matches a platform.
 
     Args:
         store: the node's images.
         name: a name or an ID.
         platform: the requested platform; empty for any that this node runs.
-        best_only: fail if the index lists a better image that is not on this node.
+        best_only: whether to fail if the image's index lists a better match that is not on this node.
 
     Raises:
         ImageNotFound: the node has no such image for the platform.
@@ -43,7 +43,11 @@ def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool 
 
 
 def offered_platforms(store: ImageStore, name: str, image: ImageInfo) -> list[ImagePlatform]:
-    """Returns the platforms of the digest or ID under which an image was found. Empty if they are not known here."""
+    """Returns the platforms for which the digest reference or ID `name` offers an image.
+
+    `image` is the stored image that `name` resolves to. The result is empty if the platforms are not known on this
+    node, which is always so for a tag.
+    """
     digest = name.partition("@")[2]
     if digest:
         raw = store.blobs.find(digest)
@@ -59,11 +63,11 @@ def offered_platforms(store: ImageStore, name: str, image: ImageInfo) -> list[Im
 
 def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifests.ImageIndex]:
     if name.startswith("sha256:") and image.id.startswith(name):
-        return  # an ID, which also reads as a tag of the repository "sha256"
+        return  # The name is an ID, although it would also parse as a tag of a repository named "sha256".
     try:
         requested = reference.parse(name)
     except InvalidReference:
-        return  # an ID
+        return  # The name is an ID.
     for known in map(reference.parse, image.references):
         is_requested = known.name == requested.name and requested.digest in (None, known.digest)
         if known.digest and is_requested:

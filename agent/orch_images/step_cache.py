@@ -14,7 +14,7 @@ from pathlib import Path
 from orch_images import files
 from orch_support.state_files import write_file
 
-#: Above this count, the least recently used steps are evicted along with their layers.
+#: The maximum number of cached steps. Beyond it, the least recently used are evicted along with their layers.
 STEPS_MAX = 1000
 #: The size limit for all cached layers that no image uses. The agent enforces it once a minute.
 STEP_BYTES_MAX = 10 * 1024**3
@@ -23,20 +23,21 @@ _KEY = re.compile(r"[0-9a-f]{64}\Z")
 
 @dataclass(frozen=True, slots=True)
 class CachedStep:
-    """The result of a step: the resulting chain ID and the added layer, if any."""
+    """The cached result of a build step: the resulting chain ID, and the layer that the step added, if any."""
 
     chain_id: str
-    #: Empty if the step changed no files. `chain_id` is then that of its parent.
+    #: The diff ID of the added layer. Empty if the step changed no files, in which case `chain_id` is that of its
+    #: parent.
     diff_id: str
     #: When the step ran, in RFC 3339 format. Cached builds reuse it to produce an identical image.
     created: str
 
 
 class StepCache:
-    """An LRU cache with one file per step.
+    """The node's LRU cache of build steps, which maps each cache key to the step's layer.
 
-    Files are replaced atomically, so several processes can share it. A build passes decreasing `used_ns` values. Its
-    later steps are therefore evicted before the earlier steps that they depend on.
+    Each step has one file, which is replaced atomically, so several processes can share the cache. A build passes
+    decreasing `used_ns` values, so that its later steps are evicted before the earlier steps that they depend on.
     """
 
     def __init__(self, root: Path) -> None:
@@ -44,7 +45,10 @@ class StepCache:
         self._root = root
 
     def try_lock(self, key: str) -> contextlib.AbstractContextManager[bool]:
-        """Claims a step for the block, and yields False if another build has. Garbage collection removes the file."""
+        """Returns a context manager that tries to lock a step's cache key, and yields whether it succeeded.
+
+        It yields False if another build holds the lock. The store's garbage collection removes the lock file later.
+        """
         return files.try_lock(self._path(key).with_name(f".{key}.lock"))
 
     def get(self, key: str, used_ns: int) -> CachedStep | None:
@@ -107,7 +111,7 @@ class StepCache:
 
 
 def _read(path: Path) -> CachedStep | None:
-    """Reads an entry. An unreadable one counts as a cache miss."""
+    """Reads a cached step from its file. Returns None, a cache miss, if the file is missing or damaged."""
     try:
         return CachedStep(**json.loads(path.read_bytes()))
     except (FileNotFoundError, ValueError, TypeError):

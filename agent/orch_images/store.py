@@ -49,7 +49,7 @@ from orch_model.events import StoreEventSink, event_labels
 
 @dataclass(frozen=True, slots=True)
 class RemovalResult:
-    """The result of `ImageStore.remove`."""
+    """What `ImageStore.remove` did: the names it removed, the image it deleted, if any, and the bytes freed."""
 
     untagged: tuple[str, ...]
     deleted_id: str | None
@@ -76,7 +76,7 @@ class ImageStore:
         imports and builds may assign.
         """
         self.scope = scope
-        #: Receives Docker's image events, from any thread.
+        #: Receives the store's image events, in Docker's form. It may be called from any thread.
         self.on_event: StoreEventSink = lambda *_: None
         self.root = root
         self._durable = durable
@@ -104,7 +104,10 @@ class ImageStore:
             self.collect_garbage()
 
     def announce(self, action: str, image: ImageInfo, name: reference.Reference | None = None) -> None:
-        """Reports an event as Docker does: a pull or a push concerns the name, and any other the image."""
+        """Sends an image event, such as "pull" or "tag", to `on_event`.
+
+        As in Docker, the subject of a pull or push is the image's name, and that of any other event is its ID.
+        """
         if name and action in ("pull", "push"):
             subject = name.familiar
             shown = name.familiar_name
@@ -134,7 +137,7 @@ class ImageStore:
         table = self._read_table()
         infos = []
         for entry in table.images.values():
-            with contextlib.suppress(ImageDamaged):  # logged where it is detected
+            with contextlib.suppress(ImageDamaged):  # The damage has been logged where it was detected.
                 infos.append(self._info(table, entry))
         return tuple(sorted(infos, key=lambda info: (not info.references, info.references, info.id)))
 
@@ -169,13 +172,17 @@ class ImageStore:
         return self.blobs.read(image.manifest_digest) if image.manifest_digest else b""
 
     def origins_raw(self, image: ImageInfo) -> tuple[bytes, ...]:
-        """Returns the image's stored manifest and the indexes that refer to it."""
+        """Returns the raw bytes of the image's original manifest and of the stored indexes that refer to it."""
         known = {image.manifest_digest, *(name.partition("@")[2] for name in image.references)} - {""}
         known |= origin.stored_below(known, (image.id,), self.blobs.find)
         return tuple(filter(None, map(self.blobs.find, sorted(known))))
 
     def loaded_origins(self, image: ImageInfo) -> tuple[bytes, ...]:
-        """Returns `origins_raw` if the image is named by digests, and none of them is known to be in a registry."""
+        """Returns the manifest and indexes of an image whose digest references all came from archives.
+
+        No pull has confirmed such digests, so they may exist in no registry. The result is empty if the image has no
+        digest reference, or if any of them is known to be in a registry.
+        """
         table = self._read_table()
         by_digest = {name for name in table.names_of(image.id) if "@" in name}
         return self.origins_raw(image) if by_digest and by_digest <= table.loaded else ()
@@ -193,7 +200,7 @@ class ImageStore:
             return 0.0
 
     def unique_bytes(self) -> Mapping[str, int]:
-        """Returns the size of the layers that each image shares with no other, by ID."""
+        """Returns, for each image ID, the total size in bytes of the layers that no other image uses."""
         images = self._read_table().images.values()
         references = Counter(chain for entry in images for chain in entry.chain_ids)
         sizes = self._layer_sizes(chain for chain, count in references.items() if count == 1)
@@ -213,7 +220,13 @@ class ImageStore:
     def permitted(
         self, names: tuple[reference.Reference, ...], *, is_verified: bool = False
     ) -> tuple[reference.Reference, ...]:
-        """Returns the names, or raises `NotPermitted` if one is out of scope or has a digest that is not verified."""
+        """Checks that the caller may assign these image names, and returns them unchanged.
+
+        `is_verified` means that any digests in the names have been checked against the image.
+
+        Raises:
+            NotPermitted: a name is outside the store's `scope`, or has a digest that is not verified.
+        """
         for name in names:
             if refusal := self.scope.refusal(name.familiar):
                 raise NotPermitted("{}: {}; {}".format(*refusal))
@@ -275,7 +288,8 @@ class ImageStore:
                 raise DigestMismatch(
                     f"the archive received for {name} is not the image {requested[:19]}; check the node that sent it"
                 )
-            # The leader's second copy of an image has no manifests, so it cannot pass a digest on.
+            # The second copy that the leader keeps of an image has no manifests, so it cannot prove a digest. An image
+            # sent from that copy gets no name.
             if parsed is None or (parsed.digest and not pinned and not images[0].documents):
                 return self.register(images[0].config_raw)
             documents = origin.referring_documents(ids[0], images[0].documents)
@@ -324,7 +338,9 @@ class ImageStore:
         tagged_at_unix_ms: int | None = None,
         is_loaded: bool = False,
     ) -> ImageInfo:
-        """Registers an image whose layers are already stored. Call this inside `ingesting()`.
+        """Adds an image whose layers are already stored to the index, and assigns its names.
+
+        Call this inside `ingesting()`.
 
         Args:
             config_raw: the config document.
@@ -332,7 +348,7 @@ class ImageStore:
             manifest_raw: the original manifest, if any.
             indexes: the indexes that refer to the manifest. They are kept while a name refers to them.
             tagged_at_unix_ms: when the names were assigned on the node that sent the image; None means now.
-            is_loaded: whether nothing shows that a registry has the digests among the names.
+            is_loaded: whether the digests among the names came from an archive, and so may exist in no registry.
 
         Raises:
             LimitExceeded: the config is too large.
@@ -363,7 +379,8 @@ class ImageStore:
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
             table = self._read_table()
-            if self.scope.team or not manifest_raw:  # other users and names rely on the existing manifest
+            # Keep an existing entry, because other users and names rely on its manifest.
+            if self.scope.team or not manifest_raw:
                 entry = table.images.get(image_id, entry)
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
@@ -400,7 +417,7 @@ class ImageStore:
     # ---- removing -------------------------------------------------------------------------------
 
     def remove(self, name_or_id: str, *, in_use: Collection[str], force: bool = False) -> RemovalResult:
-        """Removes a name.
+        """Removes one name of an image, or all its names if given an ID, like `docker rmi`.
 
         Removing the last name also deletes the image and its unshared layers. Images whose IDs are in `in_use` are
         never deleted, but `force` untags them. Removing an image by ID also requires `force` if it has several names.
@@ -446,7 +463,8 @@ class ImageStore:
             freed_bytes = self._discard() if is_idle else 0
         with files.try_lock(self.root / "trash.lock") as is_locked:
             if is_locked:
-                # Others add to the trash meanwhile, and leave it to the holder of this lock.
+                # Other processes may add to the trash meanwhile, and they leave the deletion to the holder of this
+                # lock.
                 while discarded := list(self._trash.iterdir()):
                     for path in discarded:
                         files.remove_tree(path)
@@ -484,11 +502,14 @@ class ImageStore:
         return index.read(self._table, self._rebuild_table)
 
     def _rebuild_table(self) -> Index:
-        """Rebuilds the index from the stored configs, so that garbage collection keeps layers that are in use."""
+        """Rebuilds a damaged index from the stored image configs. The images lose their names.
+
+        Without an index, garbage collection would delete layers that are in use.
+        """
         images = {}
         for blob in self.blobs.directory.glob("[0-9a-f]*"):
             image_id = f"sha256:{blob.name}"
-            with contextlib.suppress(ImageError):  # manifests are stored here too
+            with contextlib.suppress(ImageError):  # Manifests are stored here too, and are not valid configs.
                 chains = digests.chain_ids(read_config(self.blobs.read(image_id)).diff_ids)
                 size_bytes = sum(layer.size_bytes for layer in map(self.layers.get, chains) if layer)
                 images[image_id] = IndexEntry(image_id, chains, size_bytes)

@@ -1,1 +1,1 @@
-"""The cache mounts of RUN steps, and the measuring and trimming of everything that builds keep."""
+"""Manages build caches: cache mounts, the size of all cached data, and timeouts for shared caches."""

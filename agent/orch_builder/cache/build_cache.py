@@ -41,7 +41,7 @@ class BuildCache:
         self._contexts = BuildContextStore.for_store(images.root)
 
     def usage(self) -> BuildCacheUsage:
-        """Measures all parts of the cache."""
+        """Returns the combined usage of the cached steps, cache mounts and build contexts."""
         mounts = self._mounts.usage()
         contexts = self._contexts.sizes_bytes()
         in_use = [mount.size_bytes for mount in mounts if mount.in_use]
@@ -55,7 +55,10 @@ class BuildCache:
         )
 
     def trim(self) -> int:
-        """Evicts least recently used entries above the limits, removes leftovers, and returns the bytes freed."""
+        """Evicts the least recently used cache entries above the size limits, and returns the bytes freed.
+
+        Also removes the secrets that killed builds have left behind.
+        """
         if self._secrets_dir is not None:
             secret_files.sweep(self._secrets_dir)
         return self._trim_steps(STEP_BYTES_MAX) + self._mounts.trim() + self._contexts.prune()

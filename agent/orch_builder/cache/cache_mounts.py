@@ -1,10 +1,10 @@
-"""Persistent directories for `RUN --mount=type=cache`.
+"""Manages the persistent directories behind `RUN --mount=type=cache`.
 
-Each cache ID has a directory under `build-mounts/` in the image store. Steps mount its `data` subdirectory. With
-`sharing=private`, concurrent steps get further ones (`data-1` and so on).
+Each cache ID has a directory under `build-mounts/` in the image store, and steps mount its `data` subdirectory. With
+`sharing=private`, concurrent steps each get a subdirectory of their own (`data-1` and so on).
 
-A step holds a lock file so that its cache cannot be removed. The lock is exclusive for `locked` and `private` caches
-and shared otherwise. The kernel releases it if the build is killed.
+A step holds a file lock while it runs, so that its cache cannot be removed. The lock is exclusive for `locked` and
+`private` caches, and shared otherwise. The kernel releases the lock if the build is killed.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from orch_builder.errors import BuildError
 from orch_images import files
 from orch_model.builds.dockerfile.mount_specs import MountSpec
 
-#: The least recently used caches are evicted above this count.
+#: The maximum number of caches. Beyond it, the least recently used are evicted.
 CACHES_MAX = 100
 #: The size limit for all caches combined. The agent enforces it once a minute, because measuring during builds would
 #: slow them down.
@@ -43,7 +43,7 @@ class CacheUsage:
 
 
 class CacheMounts:
-    """The cache mounts of one image store. Several processes may use them concurrently."""
+    """The directories for `RUN --mount=type=cache` in one image store. Several processes may share them."""
 
     def __init__(self, root: Path) -> None:
         """Stores caches under `root`, which is created on first use."""
@@ -56,10 +56,13 @@ class CacheMounts:
 
     @contextlib.contextmanager
     def use(self, spec: MountSpec, fill: Callable[[Path], None], stop: threading.Event) -> Iterator[Path]:
-        """Locks a cache and yields the directory to mount. `fill` populates a new cache.
+        """Locks the directory of a cache mount for one RUN step, and yields the path to mount.
+
+        If the cache does not exist yet, `fill` is called with an empty directory to populate. Setting `stop` ends the
+        wait for a lock.
 
         Raises:
-            BuildError: waiting for a locked cache timed out, or the build was cancelled.
+            BuildError: the wait for a locked cache timed out or was cancelled, or too many steps use a private cache.
         """
         directory = self._root / hashlib.sha256(spec.id.encode("utf-8", "surrogateescape")).hexdigest()[:32]
         with contextlib.ExitStack() as exit_stack:
@@ -81,7 +84,10 @@ class CacheMounts:
     def _create_and_lock(
         self, spec: MountSpec, directory: Path, exit_stack: contextlib.ExitStack, stop: threading.Event
     ) -> str:
-        """Returns the name of the locked data directory. Retries if the cache is evicted before it is locked."""
+        """Creates a cache's directory, locks one of its data subdirectories and returns that one's name.
+
+        Retries if the cache is evicted before the lock is taken.
+        """
         while True:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.utime(directory)
@@ -114,11 +120,14 @@ class CacheMounts:
                 return "data"
 
     def usage(self) -> list[CacheUsage]:
-        """Returns the usage of each cache, most recently used first."""
+        """Returns the size of each cache mount and whether it is in use, most recently used first."""
         return [_measure(directory) for directory in self._directories()]
 
     def trim(self, bytes_max: int = BYTES_MAX) -> int:
-        """Evicts least recently used caches until the rest fit into `bytes_max`. Returns the bytes freed."""
+        """Evicts the least recently used cache mounts until the rest fit into `bytes_max`.
+
+        Caches that are in use are kept. Returns the bytes freed.
+        """
         freed = retained = 0
         for directory in self._directories():
             size_bytes = _measure(directory).size_bytes
@@ -138,12 +147,15 @@ class CacheMounts:
 
 @contextlib.contextmanager
 def _try_lock_all(directory: Path) -> Iterator[bool]:
-    """Tries to take all locks of a cache and yields whether it succeeded."""
+    """Tries to take every lock of a cache mount without waiting, and yields whether that succeeded.
+
+    Success means that no step is using the cache.
+    """
     with contextlib.ExitStack() as exit_stack:
         try:
             locks = [exit_stack.enter_context(files.try_lock(path)) for path in sorted(directory.glob("*.lock"))]
         except FileNotFoundError:
-            locks = []  # removed concurrently
+            locks = []  # Another process has just removed the cache.
         yield bool(locks) and all(locks)
 
 
@@ -155,7 +167,10 @@ def _remove_if_free(directory: Path) -> bool:
 
 
 def _measure(directory: Path) -> CacheUsage:
-    """Measures a cache. The size is saved in a file and reused until the cache is used again."""
+    """Returns the size of a cache mount, and whether a step is using it.
+
+    The size is saved in a file and reused until a step next uses the cache.
+    """
     size_file = directory / "bytes"
     used_at = files.mtime_ns(directory)
     with _try_lock_all(directory) as is_free, contextlib.suppress(FileNotFoundError, ValueError):

@@ -1,4 +1,4 @@
-"""Limits the time that a build waits for the registry of a shared cache."""
+"""Times out stalled transfers of a shared build cache, so that a slow registry cannot block a build."""
 
 import time
 from collections.abc import Callable
@@ -15,10 +15,10 @@ _POLL_S = 0.1
 
 
 class Watchdog:
-    """Runs one transfer in a thread, and abandons it if it stalls.
+    """Runs one registry transfer in a thread, and abandons the transfer if it stalls.
 
-    The registry client's own timeouts are not enough. They add up over endpoints and attempts, and each byte renews
-    them.
+    The registry client's own timeouts are not enough, because they add up over endpoints and retries, and every byte
+    that arrives resets them.
 
     Args:
         is_stopped: returns whether the build no longer needs the transfer.
@@ -32,11 +32,11 @@ class Watchdog:
         self._last_done_bytes = 0
 
     def run(self, transfer: Callable[[], T]) -> T:
-        """Returns the result of a transfer, or raises its error.
+        """Calls `transfer` in a thread, and returns its result or raises its error.
 
         Raises:
-            RegistryUnreachable: it has stalled.
-            PullStopped: the build no longer needs it.
+            RegistryUnreachable: the transfer has stalled.
+            PullStopped: the build no longer needs the transfer.
         """
         self.renew()
         pool = ThreadPoolExecutor(1, thread_name_prefix="cache")
@@ -56,11 +56,19 @@ class Watchdog:
             pool.shutdown(wait=False)
 
     def renew(self) -> None:
-        """Gives the transfer more time. Like `count`, it raises `PullStopped` to end one that was abandoned."""
+        """Restarts the transfer's stall timeout.
+
+        Raises:
+            PullStopped: the transfer was abandoned. This ends the thread that still runs it.
+        """
         self.count(defaults.SHARED_CACHE_PROGRESS_BYTES)
 
     def count(self, size_bytes: int) -> None:
-        """Counts transferred bytes. Enough of them give the transfer more time."""
+        """Records transferred bytes, and restarts the stall timeout once enough have accumulated.
+
+        Raises:
+            PullStopped: the transfer was abandoned. This ends the thread that still runs it.
+        """
         if self._is_abandoned:
             raise PullStopped("the transfer was abandoned")
         self._bytes += size_bytes
@@ -69,6 +77,9 @@ class Watchdog:
             self._deadline_s = time.monotonic() + defaults.SHARED_CACHE_STALL_MS / 1000
 
     def count_upload(self, transfer: Transfer) -> None:
-        """Counts the bytes since the last report of a push. Each layer and phase starts again at zero."""
+        """Records the bytes that a push has sent since its previous progress report.
+
+        The reported total starts again at zero for each layer and phase, so a decrease counts as no progress.
+        """
         self.count(max(transfer.done_bytes - self._last_done_bytes, 0))
         self._last_done_bytes = transfer.done_bytes

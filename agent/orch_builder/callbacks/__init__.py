@@ -1,1 +1,1 @@
-"""Calls from a build process to its daemon, for base images, registry credentials and the audit log."""
+"""Calls from a build process to the node's agent, for base images, credentials and the audit log."""

@@ -1,4 +1,7 @@
-"""Calls the daemon's `BuildCallbacks`, without importing gRPC into the build process."""
+"""The functions with which a build process calls the agent's `BuildCallbacks` server.
+
+They use a plain Unix socket, so that the build process need not import gRPC.
+"""
 
 import socket
 from collections.abc import Mapping
@@ -32,10 +35,12 @@ def cluster_login(socket_path: Path | None, image: str) -> Login | None:
 
 
 def cluster_base(socket_path: Path | None, node_name: str, image: str) -> str:
-    """Fetches an image that another node has built or loaded. Returns its ID, or "" if the cluster offers none.
+    """Copies a base image that another node has built or loaded to this node, and returns its ID.
+
+    Returns "" if the cluster offers no such image, or cannot be asked.
 
     Raises:
-        ImageError: the transfer failed. A registry's image of that name must not take its place.
+        ImageError: the transfer failed. The caller must not fall back to a registry's image of the same name.
     """
     answer = _call(socket_path, FetchBase(image), BASE_WAIT_S)
     if answer.failure:
@@ -49,12 +54,12 @@ def report_refusal(socket_path: Path | None, uid: str) -> None:
 
 
 def report_event(socket_path: Path | None, action: str, subject: str, attributes: Mapping[str, str]) -> None:
-    """Reports an image event to the daemon."""
+    """Reports an event of the image store, such as a tag or a push, to the node's agent."""
     _call(socket_path, ImageEvent(action, subject, dict(attributes)))
 
 
 def _call(socket_path: Path | None, request: Callback, wait_s: float = _WAIT_S) -> Answer:
-    """Returns the daemon's response, which is empty if the call fails."""
+    """Sends a request to the node's agent and returns the answer, or an empty `Answer` on any failure."""
     if socket_path is None:
         return Answer()
     try:

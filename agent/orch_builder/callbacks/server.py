@@ -64,7 +64,8 @@ class BuildCallbacks:
                 self._socket.unlink(missing_ok=True)
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # A channel that closes cancels its calls, and the build must not keep waiting.
+        # Always close the connection: a gRPC channel that closes cancels its calls, and the build must not keep
+        # waiting.
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(2 * RPC_TIMEOUT_S):
                 request = decode(await reader.readline(), Callback)
@@ -92,7 +93,8 @@ class BuildCallbacks:
         request = dispatcher.BuildBaseRequest(node_id=self._node_id, reference=reference)
         try:
             response = await dispatcher_pb2_grpc.RelayStub(channel).BuildBase(request, timeout=BASE_WAIT_S)
-        except grpc.aio.AioRpcError as error:  # A build needs no manager.
+        # A build must work without a manager, so it continues as if no node had the image.
+        except grpc.aio.AioRpcError as error:
             log.info("build.base_unavailable", image=reference, reason=error.code().name)
             return Answer()
         return Answer(image_id=response.image_id, failure=response.failure)

@@ -1,1 +1,1 @@
-"""The containers that RUN steps run in, and their network."""
+"""Runs the containers of RUN steps, and sets up their network."""

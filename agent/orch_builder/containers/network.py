@@ -25,7 +25,8 @@ from orch_network.errors import NetworkError
 from orch_network.protocol import Network, Task, TaskAddress
 
 _Result = TypeVar("_Result")
-#: From the benchmarking range (RFC 2544). All builds can share this subnet, because each router uses NAT.
+#: The subnet of a build's network, from the benchmarking range (RFC 2544). All builds can use the same subnet, because
+#: each network's router uses NAT.
 _SUBNET = "198.19.255.248/29"
 _GATEWAY = "198.19.255.249"
 _ADDRESS = "198.19.255.250"
@@ -33,13 +34,15 @@ _RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 class RoutedBuildNetwork:
-    """Implements `BuildNetwork`. It is created on first use, so cached builds do not pay for it.
+    """The private network of one build, as provided by the network process. Implements `BuildNetwork`.
+
+    The network is created on first use, so fully cached builds do not pay for it.
 
     Args:
         socket: the control socket of the network process.
         host_gateway: the address at which steps reach the node.
         overlay_port: the overlay's UDP port, which steps must not reach.
-        is_confined: whether the build is a team's.
+        is_confined: whether the build is a team's, whose steps get no raw sockets and only high source ports.
     """
 
     def __init__(self, socket: str, host_gateway: str, overlay_port: int, *, is_confined: bool) -> None:
@@ -52,7 +55,7 @@ class RoutedBuildNetwork:
         self._path = ""
 
     def namespace(self) -> str:
-        """Returns the path of the network namespace.
+        """Returns the path of the build's network namespace, and creates the network on the first call.
 
         Raises:
             BuildError: the network cannot be created.
@@ -69,7 +72,7 @@ class RoutedBuildNetwork:
             return self._path
 
     def resolv_conf(self) -> str:
-        """Returns the node's resolver settings with the name server of this network."""
+        """Returns a resolv.conf with this network's name server and the node's search domains and options."""
         lines = _RESOLV_CONF.read_text(errors="replace").splitlines() if _RESOLV_CONF.exists() else []
         retained = (line for line in lines if line.startswith(("search", "domain", "options")))
         return "\n".join((f"nameserver {limits.DNS_ADDRESS}", *retained, ""))
@@ -99,7 +102,10 @@ class RoutedBuildNetwork:
 
 
 def _enter(namespace: str, resolv_conf: str) -> None:
-    """Moves this thread into the network, with its own resolv.conf: the node's name server may be on loopback."""
+    """Moves the calling thread into the build's network namespace, and gives it its own /etc/resolv.conf.
+
+    The node's resolv.conf may name a server on the node's loopback, which the build's network cannot reach.
+    """
     try:
         with outside(lambda: Path(namespace).open("rb")) as file:
             setns(file.fileno(), CLONE_NEWNET)

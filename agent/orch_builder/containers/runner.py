@@ -11,15 +11,18 @@ _Result = TypeVar("_Result")
 
 
 class Output(Protocol):
-    """The receiver of a step's output."""
+    """A callback that receives the output of a RUN step, line by line."""
 
     def __call__(self, line: str, /, *, is_error: bool = False) -> None:
-        """Receives one line without its newline. Only a command with `splits_streams` sets `is_error`."""
+        """Receives one line of output, without its newline.
+
+        `is_error` marks a line from standard error. It is only set if the command has `splits_streams`.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class StepMount:
-    """A mount that exists only while the command runs."""
+    """A mount in the container of a RUN step, which exists only while the command runs."""
 
     #: An absolute path inside the container.
     target: str
@@ -35,7 +38,8 @@ class BuildNetwork(Protocol):
 
     #: The address at which steps reach the node.
     host_gateway: str
-    #: Whether the build is a team's. Like its tasks, the steps get neither raw sockets nor the source ports of others.
+    #: Whether the build is a team's. Like the team's tasks, its steps then get no raw sockets, and cannot send from
+    #: ports on which others expect clients.
     is_confined: bool
 
     def namespace(self) -> str:
@@ -61,7 +65,7 @@ class RunSettings:
 
     #: The mode for steps without --network: default, host or none.
     network: str = "default"
-    #: Addresses by name, for /etc/hosts.
+    #: Extra entries for /etc/hosts: IP addresses by host name.
     hosts: Mapping[str, str] = field(default_factory=dict)
     #: Size of /dev/shm.
     shm_bytes: int | None = None
@@ -87,14 +91,18 @@ class RunSettings:
         return self.own_network if mode == "default" else None
 
     def download(self, fetch: Callable[[], _Result]) -> _Result:
-        """Calls `fetch` for ADD in the build's network. As in Docker, the mode `none` applies to RUN only."""
+        """Calls `fetch` in the network that the build uses for downloads, and returns its result.
+
+        That is the host's network in the mode `host`, and otherwise the build's own. As in Docker, the mode `none`
+        applies only to RUN, not to ADD.
+        """
         network = self.network_for("host" if self.network == "host" else "default")
         return network.call(fetch) if network else fetch()
 
 
 @dataclass(frozen=True, slots=True)
 class StepCommand:
-    """A command and the root file system it runs in."""
+    """The command of a RUN step, with the overlay file system, mounts and network that it runs in."""
 
     #: The lower layers, topmost first. There is always at least one.
     lower_dirs: tuple[str, ...]
@@ -105,15 +113,16 @@ class StepCommand:
     working_dir: str
     user: str
     mounts: tuple[StepMount, ...] = ()
-    #: If False, the command joins `network`, or has no connectivity if that is None.
+    #: Whether the command uses the host's network. If False, it joins `network`, or has no connectivity if that is
+    #: None.
     host_network: bool = True
     settings: RunSettings = RunSettings()
     #: Whether the command gets all capabilities and all of the node's devices.
     is_insecure: bool = False
-    #: Set to cancel the command when another step fails.
+    #: An event that cancels the command. It is set when another step of the build fails.
     stop: threading.Event | None = None
     network: BuildNetwork | None = None
-    #: Whether to tell standard error from standard output. The order between their lines is then lost.
+    #: Whether standard error is reported separately from standard output. The order between their lines is then lost.
     splits_streams: bool = False
 
 

@@ -42,7 +42,7 @@ from orch_runtime.names import STATUS_EXITED
 from orch_runtime.plan import OverlayRootfs, Plan
 from orch_runtime.protocol import ContainerState
 
-#: Generous, because compiling can take many minutes.
+#: How long a RUN command may take. This is generous, because compiling can take many minutes.
 RUN_TIMEOUT_S = 3600.0
 #: Longer output lines are split, as in Docker's logs.
 LINE_BYTES_MAX = 16 * 1024
@@ -65,9 +65,10 @@ class RuntimeStepRunner:
         layer_bytes: int = defaults.BUILD_STEP_BYTES,
         quota_group: str = "",
     ) -> None:
-        """Uses the runtime at `socket_path`. Each command may run for `timeout_s` and write `layer_bytes`.
+        """Creates a runner that starts containers through the supervisor at `socket_path`.
 
-        Commands share the memory of `quota_group` with its tasks.
+        Each command may run for `timeout_s` seconds and write `layer_bytes` to its layer. With a `quota_group`,
+        commands share that group's memory limit with the tasks in the group.
         """
         self._quota_group = quota_group
         self._socket_path = socket_path
@@ -75,10 +76,11 @@ class RuntimeStepRunner:
         self._layer_bytes = layer_bytes
 
     def run(self, command: StepCommand, output: Output) -> int:
-        """Runs a command and returns its exit code, which is 128 + n for signal n.
+        """Runs a RUN step's command in a container and returns its exit code (128 + n for signal n).
 
         Raises:
-            BuildError: the runtime is unavailable, or the command failed to start or timed out.
+            BuildError: the runtime is unavailable, or the command failed to start, was cancelled, or exceeded its time,
+                memory or disk limit.
         """
         deadline = time.monotonic() + self._timeout_s
         container_id = step_containers.new_id()
@@ -90,7 +92,8 @@ class RuntimeStepRunner:
                 try:
                     outside(lambda: _PIPES.hold(read_fd, write_fd, error_read_fd, error_fd))
                     plan = _plan(command, container_id)
-                    if self._quota_group:  # when it is full, the kernel kills the step rather than a task
+                    # If the group runs out of memory, the OOM killer should pick the step rather than a task.
+                    if self._quota_group:
                         plan["group"], plan["oom_score_adj"] = self._quota_group, _OOM_SCORE_MAX
                     stderr = error_fd if command.splits_streams else write_fd
                     started = client.run(plan, descriptors=(null.fileno(), write_fd, stderr))
@@ -118,7 +121,11 @@ class RuntimeStepRunner:
     def _follow(
         outputs: Mapping[int, Output], deadline: float, stop: threading.Event | None, limit: LayerLimit
     ) -> bool:
-        """Forwards each descriptor's lines until end of file. Returns False on timeout or if `stop` is set."""
+        """Passes each line that the command writes to the callback for its pipe, until all pipes are closed.
+
+        `outputs` maps file descriptors to callbacks. Returns True at end of file, and False if the deadline passes or
+        `stop` is set first.
+        """
         pending = dict.fromkeys(outputs, b"")
         readable = select.poll()  # select() cannot handle file descriptors above 1023
         pipes = {}
@@ -147,7 +154,10 @@ class RuntimeStepRunner:
         return True
 
     def _wait_for_exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:
-        """Waits for the command to exit, which may be long after it closed its output. Returns None on timeout."""
+        """Polls a step's container until it has exited, and returns its state, or None on timeout.
+
+        A command may keep running long after it has closed its output.
+        """
         wait_s, max_wait_s = _POLL_S
         unavailable_since: float | None = None
         while time.monotonic() < deadline:
@@ -175,7 +185,10 @@ class RuntimeStepRunner:
 
 
 def _split_lines(output: bytes, *, has_ended: bool) -> tuple[list[bytes], bytes]:
-    """Returns the lines that can be shown, and the start of a line that has to wait for more output."""
+    """Splits a command's output into complete lines and an unfinished remainder, and returns both.
+
+    A remainder longer than `LINE_BYTES_MAX` is cut into lines, and so is any remainder once the output `has_ended`.
+    """
     *lines, rest = output.split(b"\n")
     waiting_bytes_max = 0 if has_ended else LINE_BYTES_MAX
     while len(rest) > waiting_bytes_max:
@@ -185,7 +198,7 @@ def _split_lines(output: bytes, *, has_ended: bool) -> tuple[list[bytes], bytes]
 
 
 def _check_space(limit: LayerLimit) -> None:
-    if violation := outside(limit.violation):  # it reads the container's /proc
+    if violation := outside(limit.violation):  # The check reads the container's /proc, which the build's sandbox hides.
         raise BuildError(f"the command was stopped: {violation}; split it into several steps")
 
 
@@ -206,7 +219,7 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
         hostname="build",
         host_network=command.host_network,
         capabilities=_capabilities(command),
-        # As in Docker, so that sudo works. The flag would protect nothing: a Dockerfile can say USER root.
+        # Off as in Docker, so that sudo works. The flag would protect nothing, because a Dockerfile can say USER root.
         no_new_privileges=False,
         seccomp=resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local()),
         rlimits={name.lower(): values for name, values in settings.ulimits.items()},
@@ -222,9 +235,9 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
         config.resize_shm(settings.shm_bytes)
     config.mounts += [_mount_entry(mount) for mount in command.mounts]
     if command.is_insecure:
-        outside(lambda: unconfine(config))  # it lists the node's devices
+        outside(lambda: unconfine(config))  # This lists the node's devices, which the build's sandbox hides.
     rootfs = OverlayRootfs(command.lower_dirs, command.upper_dir, command.work_dir)
-    # It reads the kernel's capabilities from /proc.
+    # Compiling reads the kernel's capabilities from /proc, so it runs outside the build's sandbox.
     return outside(
         lambda: compile_config(
             config, rootfs=rootfs, container_id=container_id, netns_path=netns_path, user=command.user
@@ -233,7 +246,10 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
 
 
 def _host_file(path: str, command: StepCommand) -> Mount:
-    """Returns the bind mount for /etc/hosts or /etc/resolv.conf. It is a copy, so a step cannot lock the host's."""
+    """Writes a step's /etc/hosts or /etc/resolv.conf, and returns a read-only bind mount of the file.
+
+    The step gets a copy rather than the node's own file, so that it cannot take a lock on the original.
+    """
     original = Path(path)
     text = original.read_text(encoding="utf-8", errors="surrogateescape") if original.exists() else ""
     if path == "/etc/resolv.conf" and command.network:
@@ -251,7 +267,7 @@ def _mount_entry(mount: StepMount) -> Mount:
     access = "ro" if mount.read_only else "rw"
     if not mount.source:
         return Mount(mount.target, "tmpfs", options=(access, "nosuid", "nodev", *mount.options))
-    # The supervisor opens the source among the node's files, where a link could lead anywhere.
+    # The supervisor opens the source outside the build's sandbox, where a symlink could lead anywhere on the node.
     return Mount(mount.target, "bind", mount.source, (access, "nosuid", "nodev"), no_symlinks=True)
 
 
@@ -267,7 +283,10 @@ def _exit_code(state: ContainerState, *, has_quota: bool) -> int:
 
 
 def _remove_mount_targets(command: StepCommand) -> None:
-    """Removes empty mount points from the layer, along with the parent directories copied up for them."""
+    """Removes from a finished step's layer the empty files and directories that served as mount points.
+
+    Parent directories that overlayfs copied up only to hold a mount point are removed too.
+    """
     below, upper = MergedTree(command.lower_dirs), MergedTree((command.upper_dir,))
     for named in _mount_targets(command):
         try:
@@ -276,7 +295,7 @@ def _remove_mount_targets(command: StepCommand) -> None:
             created = upper.lookup(path, follow=False)
         except PathProblem:
             continue
-        if created is None or created.path != path:  # the command may have replaced a parent with a link
+        if created is None or created.path != path:  # The command may have replaced a parent directory with a symlink.
             continue
         status = created.status
         is_empty_file = stat.S_ISREG(status.st_mode) and status.st_size == 0

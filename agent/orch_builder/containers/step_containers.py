@@ -1,4 +1,7 @@
-"""IDs of build containers. Each ID identifies the build process, so that abandoned containers can be detected."""
+"""Creates and checks the IDs of the containers in which RUN steps run.
+
+Each ID contains the PID and start time of the build process, so that the containers of a killed build can be detected.
+"""
 
 import os
 import re
@@ -14,7 +17,7 @@ _EXITED_STATES = ("Z", "X")
 
 
 def new_id() -> str:
-    """Returns a new ID for a container owned by this process."""
+    """Returns a new ID for a build container, which identifies the calling process as its owner."""
     return f"{_PREFIX}{os.getpid()}-{outside(lambda: _started_at(os.getpid()))}-{secrets.token_hex(8)}"
 
 

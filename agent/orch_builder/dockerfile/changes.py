@@ -14,7 +14,7 @@ _FILE = "--change"
 
 
 def apply_changes(config: ImageConfig, lines: Collection[str]) -> ImageConfig:
-    """Returns the configuration after Dockerfile lines such as `ENV A=1` or `CMD ["sh"]`.
+    """Applies Dockerfile lines such as `ENV A=1` to an image configuration, and returns the result.
 
     Raises:
         DockerfileError: a line is malformed, or its instruction would change files.

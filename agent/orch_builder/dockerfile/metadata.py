@@ -29,7 +29,9 @@ Fail = Callable[[str], DockerfileError]
 def apply(
     config: ImageConfig, instruction: Instruction, variables: Mapping[str, str], *, escape: str, fail: Fail
 ) -> ImageConfig:
-    """Applies one of the instructions in `KEYWORDS`. `fail` creates an error for the instruction's line.
+    """Applies a configuration instruction, such as ENV or CMD, and returns the new image configuration.
+
+    The instruction must be one of `KEYWORDS`. `fail` creates an error that names the instruction's line.
 
     Raises:
         DockerfileError: a value is invalid.
@@ -46,7 +48,9 @@ def apply(
 
 
 def check(instruction: Instruction, *, escape: str, fail: Fail) -> None:
-    """Validates an instruction that contains no variables, which is possible before the build starts.
+    """Validates a configuration instruction, such as EXPOSE, before the build starts.
+
+    Instructions that contain variables are skipped, because their values are not known yet.
 
     Raises:
         DockerfileError: a value is invalid.
@@ -59,13 +63,16 @@ _Word = Callable[[str], str]
 
 
 def environment_of(config: ImageConfig) -> dict[str, str]:
-    """Returns the variables of a configuration by name."""
+    """Returns the environment variables of an image configuration, as values by name."""
     parts = (item.partition("=") for item in config.env)
     return {name: value for name, _, value in parts}
 
 
 def with_env(config: ImageConfig, pairs: Mapping[str, str]) -> ImageConfig:
-    """Returns the configuration with variables set. Existing variables keep their position."""
+    """Returns a copy of an image configuration with these environment variables added or replaced.
+
+    Existing variables keep their position.
+    """
     env = environment_of(config)
     env.update(pairs)
     return replace(config, env=tuple(f"{key}={value}" for key, value in env.items()))
@@ -82,7 +89,11 @@ def _label(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fai
 
 
 def _pairs(instruction: Instruction, word: _Word, fail: Fail, used: int) -> dict[str, str]:
-    """Expands the pairs of an ENV or LABEL. The `used` characters already in the image count towards the limit."""
+    """Returns the keys and values of an ENV or LABEL instruction, with their variables expanded.
+
+    `used` is the number of characters that the image's environment or labels already have. They count towards
+    `SETTINGS_CHARACTERS_MAX`.
+    """
     pairs: dict[str, str] = {}
     for key, value in zip(instruction.args[::2], instruction.args[1::2], strict=True):
         name = word(key)
@@ -120,12 +131,16 @@ def _cmd(config: ImageConfig, instruction: Instruction, _word: _Word, _fail: Fai
 
 
 def _entrypoint(config: ImageConfig, instruction: Instruction, _word: _Word, _fail: Fail) -> ImageConfig:
-    # As in Docker, ENTRYPOINT also resets an inherited CMD. The builder does that, because it knows the CMD's origin.
+    # As in Docker, ENTRYPOINT also resets an inherited CMD. The stage's build does that, because only it knows whether
+    # the CMD was inherited.
     return replace(config, entrypoint=command_of(config, instruction))
 
 
 def command_of(config: ImageConfig, instruction: Instruction) -> tuple[str, ...]:
-    """Returns the argument list of CMD, ENTRYPOINT or RUN in either form."""
+    """Returns the argument list of a CMD, ENTRYPOINT or RUN instruction.
+
+    The JSON form is returned as it is, and the shell form is prefixed with the image's shell.
+    """
     if instruction.json_form:
         return instruction.args
     return (*(config.shell or DEFAULT_SHELL), instruction.args[0])

@@ -18,13 +18,19 @@ TEXT_MAX = 200
 
 @dataclass(frozen=True, slots=True)
 class ModeChange:
-    """A symbolic mode. Each action is a tuple of bit mask, operator and permission letters."""
+    """A parsed symbolic `--chmod` value, such as `u=rwX,go=rX`.
+
+    Each action is a tuple of the mask of the affected bits, the operator (+, - or =) and the permission letters.
+    """
 
     text: str
     actions: tuple[tuple[int, str, str], ...]
 
     def apply(self, mode: int) -> int:
-        """Returns the changed permission bits. `mode` must include the file type."""
+        """Returns the permission bits that result from applying this symbolic chmod to a file's `mode`.
+
+        `mode` must include the file type, because directories are treated differently.
+        """
         result = stat.S_IMODE(mode)
         for mask, operator, what in self.actions:
             bits = self._bits(what, result, is_directory=stat.S_ISDIR(mode)) & mask

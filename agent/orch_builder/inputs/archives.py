@@ -1,6 +1,9 @@
-"""A context without a listing: an uploaded archive, or the URL of an archive, a Dockerfile or a git repository.
+"""Unpacks build contexts that arrive as an uploaded archive or a URL, rather than as a file listing.
 
-Source: Docker Engine API, `POST /build`. Links and `..` are resolved as if the context were the root.
+A URL may name an archive, a Dockerfile or a Git repository. Links and `..` are resolved as if the context were the
+root.
+
+Source: Docker Engine API, `POST /build`.
 """
 
 import contextlib
@@ -30,7 +33,10 @@ _IGNORE_FILE = ".dockerignore"
 
 
 class _ContextEntries(TarStream):
-    """Yields what the listing of a directory would: no owners, extended attributes or named pipes."""
+    """A tar reader for build contexts that drops owners, extended attributes and named pipes.
+
+    An archive then yields the same files as a directory that the client sends as a listing.
+    """
 
     def __iter__(self) -> Iterator[TarEntry]:
         kept = (entry for entry in super().__iter__() if entry.kind is not TarEntryKind.FIFO)
@@ -38,7 +44,12 @@ class _ContextEntries(TarStream):
 
 
 def save_upload(parts: Iterable[bytes], directory: Path) -> None:
-    """Saves the client's archive for `open_context`. Raises `BuildError` or `DiskFull` if it is too large."""
+    """Writes the context archive that a client uploads into `directory`, for `open_context` to unpack.
+
+    Raises:
+        BuildError: the archive exceeds the size limit for a context.
+        DiskFull: there is not enough space.
+    """
     with (directory / _UPLOAD).open("wb") as file:
         for part in parts:
             if file.tell() + len(part) > CONTEXT_BYTES_MAX:
@@ -50,14 +61,18 @@ def save_upload(parts: Iterable[bytes], directory: Path) -> None:
 def open_context(
     directory: Path, url: str, run: RunSettings, check_out: Callable[[GitSource, Path], Path]
 ) -> tuple[BuildContext, bool]:
-    """Unpacks the upload, or else what `url` names, in `directory`. `check_out` fetches a repository into a directory.
+    """Creates a build context in `directory` from `url`, or from the uploaded archive if `url` is empty.
 
-    Returns the context, and whether the URL names a single file. That file is then the context's `Dockerfile`.
+    `check_out` fetches a Git repository into a directory.
+
+    Returns:
+        The context, and whether the URL names a single file rather than an archive or a repository. That file is then
+        the context's `Dockerfile`.
 
     Raises:
         BuildError, ImageError: the context cannot be fetched, or is malformed or too large.
     """
-    # Docker fetches from the node's network. Only those who may use that network get the same.
+    # Docker fetches a context over the node's network. orch does the same only for callers who may use that network.
     download = replace(run, network="host" if run.may_use_host_network else "default").download
     if git_source.is_git(url):
         source = git_source.read(url)
@@ -84,10 +99,13 @@ def open_context(
 
 
 def take_dockerfile(context: BuildContext, name: str) -> str:
-    """Reads the Dockerfile. Clients send it and .dockerignore even if they are excluded, so those are then removed.
+    """Returns the text of the Dockerfile `name` in an unpacked build context.
+
+    Also deletes the Dockerfile and .dockerignore from the context if .dockerignore excludes them, because clients send
+    these two files regardless. An empty `name` means `Dockerfile`, or else `dockerfile`.
 
     Raises:
-        BuildError: it is missing, too large or not text.
+        BuildError: the Dockerfile is missing, too large or not text.
     """
     tree = MergedTree((str(context.path),))
     if not name:
@@ -100,7 +118,7 @@ def take_dockerfile(context: BuildContext, name: str) -> str:
         text = decode_dockerfile(data)
     except ValueError as error:
         raise BuildError("cannot build with {}: {}; {}".format(name, *error.args)) from error
-    with contextlib.suppress(PatternError):  # the client has applied the patterns, and validated them
+    with contextlib.suppress(PatternError):  # The client has already validated and applied the patterns.
         rules = IgnoreRules((_read(tree, _IGNORE_FILE) or b"").decode("utf-8-sig", "replace").splitlines())
         for path in (name, _IGNORE_FILE):
             node = tree.lookup(path, follow=False)

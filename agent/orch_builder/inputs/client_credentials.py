@@ -13,15 +13,18 @@ from orch_builder.inputs.request import BuildRequest
 from orch_images.registry.credentials import Credentials, Login
 from orch_model.builds import session as protocol
 
-#: A credential helper may wait for the user.
+#: How long to wait for the client's answer. This is long because a credential helper may prompt the user.
 _ANSWER_TIMEOUT_S = 300
 
 
 class ClientCredentials:
-    """What a client provides on demand. Each question is asked once, and any thread may ask."""
+    """Fetches secrets, registry logins and the availability of SSH agents from a build's client on demand.
+
+    Answers are cached, so each question is sent only once. Any thread may ask.
+    """
 
     def __init__(self, request: BuildRequest, send_json: Callable[[bytes, object], None]) -> None:
-        """Asks the client of `request` through `send_json`, which must be thread-safe."""
+        """Prepares to query the client that sent `request`. `send_json` sends a frame and must be thread-safe."""
         self._has_credentials = request.has_credentials
         self._send_json = send_json
         self._asking = threading.Lock()
@@ -29,7 +32,7 @@ class ClientCredentials:
         self._known: dict[tuple[str, str], Any] = {}
 
     def secret(self, name: str) -> bytes | None:
-        """Returns a secret by ID, if the client has it."""
+        """Returns the content of the build secret with this ID, or None if the client does not have it."""
         content: bytes | None = self._ask(protocol.SECRET, name, bytes | None)
         return content
 
@@ -43,14 +46,18 @@ class ClientCredentials:
         return bool(self._ask(protocol.AGENT, name, bool))
 
     def received(self, answer: bytes) -> None:
-        """Takes the content of an ANSWER frame. Raises `SessionBroken` if the previous one is still unused."""
+        """Hands the content of the client's ANSWER frame to the thread that is waiting for it.
+
+        Raises:
+            SessionBroken: the previous answer has not been consumed, so the client answered without a question.
+        """
         try:
             self._answers.put_nowait(answer)
         except queue.Full:
             raise protocol.SessionBroken("the client sent an answer without a question") from None
 
     def close(self) -> None:
-        """Fails the question that waits for a client that has disconnected."""
+        """Makes a thread that is waiting for an answer fail at once. Call it when the client disconnects."""
         with contextlib.suppress(queue.Full):
             self._answers.put_nowait(b"")
 

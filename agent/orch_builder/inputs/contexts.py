@@ -31,7 +31,7 @@ from orch_kernel.process import boot_id
 from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_support.state_files import write_file
 
-#: The least recently used contexts are evicted above this count.
+#: The maximum number of cached contexts. Beyond it, the least recently used are evicted.
 CONTEXTS_MAX = 50
 #: The size limit for all contexts combined. A context that is in use is never evicted.
 CACHE_BYTES_MAX = 4 * 1024**3
@@ -47,7 +47,10 @@ _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class _Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A row of a client's listing. Its mode tells which fields follow."""
+    """One file, directory or symlink in a client's listing of a build context.
+
+    The file type in `mode` determines the subclass, and so which further fields the row has.
+    """
 
     path: Annotated[str, msgspec.Meta(max_length=_PATH_CHARACTERS_MAX)]
     mode: int
@@ -64,7 +67,8 @@ class _Link(_Entry):
 
 class _File(_Entry):
     size_bytes: _Number
-    #: 0 if the file is too new for a later change to be detected. Such a file is always uploaded.
+    #: The file's change time, or 0 if the file is so new that a later change could go undetected. Such a file is always
+    #: uploaded.
     ctime_ns: _Number
     inode: _Number
 
@@ -73,10 +77,10 @@ _ENTRY_TYPES: dict[int, type[_Entry]] = {stat.S_IFDIR: _Directory, stat.S_IFLNK:
 
 
 class _Index(msgspec.Struct):
-    """The content of `index.json`."""
+    """The `index.json` of a cached build context: its listing, its file digests and the node's boot ID."""
 
     boot: str
-    #: The rows of the listing. They were checked before they were stored.
+    #: The rows of the client's listing, which were validated before they were stored.
     entries: list[Any]
     digests: dict[str, str]
 
@@ -84,24 +88,28 @@ class _Index(msgspec.Struct):
         return [_ENTRY_TYPES[stat.S_IFMT(mode)](path, mode, *rest) for path, mode, *rest in self.entries]
 
 
-#: Yields the content of the entry at an index. It is called once per requested entry, in order.
+#: Yields the content of the file at a given position in the listing, in parts. It is called once for each requested
+#: file, in order.
 Receive = Callable[[int], Iterator[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
 class BuildContext:
-    """A build context that is ready to be read."""
+    """A directory on the node that has all the files of a build context, ready for COPY and ADD to read."""
 
     path: Path
     #: The known SHA-256 digests of files, by path.
     digests: Mapping[str, str] = field(default_factory=dict)
     label: str = "the build context"
-    #: None for an archive or a URL.
+    #: The digests of COPY sources that earlier builds computed. None if the context came from an archive or a URL.
     remembered: RememberedDigests | None = None
 
 
 def context_key(owner: str, path: str) -> str:
-    """Returns the cache key of a client's directory. `owner` is a secret, so other clients cannot derive the key."""
+    """Returns the key under which the node caches a client's context directory.
+
+    `owner` is a secret of the client, so other clients cannot derive the key.
+    """
     return hashlib.sha256(f"{owner}\0{path}".encode("utf-8", "surrogateescape")).hexdigest()
 
 
@@ -119,7 +127,10 @@ class BuildContextStore:
 
     @contextlib.contextmanager
     def opened(self, key: str) -> Iterator["ReceivedContext"]:
-        """Locks and yields the context for `key`. Yields a temporary one if the key is empty or in use."""
+        """Locks the cached build context with this key, creating it if necessary, and yields it.
+
+        If the key is empty or another build holds the lock, yields a temporary context that is deleted afterwards.
+        """
         self._root.mkdir(parents=True, exist_ok=True, mode=0o700)
         with contextlib.ExitStack() as exit_stack:
             # Keep `prune` from removing the directory before it is locked.
@@ -139,7 +150,10 @@ class BuildContextStore:
         return exit_stack.enter_context(files.try_lock(directory / _LOCK))
 
     def prune(self, max_bytes: int = CACHE_BYTES_MAX) -> int:
-        """Evicts least recently used contexts above the limits, and incomplete ones. Returns the bytes freed."""
+        """Evicts the least recently used contexts above the limits, and those whose upload never finished.
+
+        Returns the bytes freed.
+        """
         if not self._root.exists():
             return 0
         with files.try_lock(self._root / _LOCK) as exclusive:
@@ -171,7 +185,10 @@ class BuildContextStore:
 
 
 class ReceivedContext:
-    """A cached context that is locked by a build."""
+    """The node's copy of a client's build context, locked by one build.
+
+    `compare` finds the files that the client must upload, and `receive` then updates the copy.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Wraps `directory`. The caller must hold its lock."""
@@ -183,7 +200,9 @@ class ReceivedContext:
         self._changed = True
 
     def compare(self, entries: object) -> list[int]:
-        """Compares a client's listing with the cache and returns the indexes of the files to upload.
+        """Compares a client's listing with the cached context, and returns which files must be uploaded.
+
+        The result lists positions in `entries`.
 
         Raises:
             BuildError: the listing is malformed or too large.
@@ -200,9 +219,10 @@ class ReceivedContext:
         return isinstance(entry, _File) and (not entry.ctime_ns or self._old.get(entry.path) != entry)
 
     def receive(self, needed: Sequence[int], content: Receive, label: str) -> BuildContext:
-        """Updates the tree to match the listing.
+        """Updates the node's copy of the context to match the client's listing, and returns the context.
 
-        `content` provides the files that `compare` selected. `label` names the context in error messages.
+        `needed` is the result of `compare`, and `content` provides those files. `label` names the context in error
+        messages.
 
         Raises:
             BuildError: the content exceeds the size limit for a context.
@@ -229,7 +249,10 @@ class ReceivedContext:
         return BuildContext(self._tree, self._digests, label, remembered)
 
     def _reshape(self, root: SafeRoot) -> None:
-        """Removes entries that were deleted or changed type, and creates directories and links."""
+        """Makes the directories and symlinks of the cached context match the client's new listing.
+
+        Entries that were deleted or changed type are removed first. File contents are written separately.
+        """
         now = {entry.path: entry for entry in self._entries}
         for path, entry in reversed(self._old.items()):
             if type(now.get(path)) is not type(entry):
@@ -266,9 +289,10 @@ class ReceivedContext:
 
 
 def _validate_listing(entries: object) -> list[_Entry]:
-    """Validates a listing: directories must precede their content, and no path may leave the context.
+    """Parses and validates a client's listing of a build context, and returns its entries.
 
-    Paths are rewritten in the spelling that they have on disk, so that equal bytes are equal strings.
+    Directories must precede their content, and no path may leave the context. Paths are normalised to the spelling that
+    they have on disk, so that two paths with equal bytes are equal strings.
 
     Raises:
         BuildError: the listing is malformed or too large.
@@ -295,7 +319,7 @@ def _validate_listing(entries: object) -> list[_Entry]:
 
 
 def _parse_entry(row: object) -> _Entry | None:
-    """Returns the entry in a row of a listing, or None if it is invalid."""
+    """Parses one row of a client's context listing, or returns None if the row is invalid."""
     match row:
         case [_, int(mode), *_] if 0 <= mode <= _MODE_MAX and stat.S_IFMT(mode) in _ENTRY_TYPES:
             with contextlib.suppress(msgspec.ValidationError, UnicodeError):
@@ -323,7 +347,14 @@ def _set_metadata(descriptor: int, entry: _Entry) -> None:
 
 
 def _write(root: SafeRoot, entry: _Entry, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
-    """Replaces an entry with a new file and returns its digest and size."""
+    """Writes an uploaded file into the cached context, replacing whatever is at its path.
+
+    Returns the file's SHA-256 digest in hexadecimal, and its size in bytes.
+
+    Raises:
+        BuildError: the file is larger than `remaining_bytes`.
+        DiskFull: there is not enough space.
+    """
     parent, name = root.clear(entry.path)
     total = hashlib.sha256()
     size = 0

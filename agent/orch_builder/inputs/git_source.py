@@ -18,7 +18,7 @@ _SETTINGS = {
     "GIT_CONFIG_NOSYSTEM": "1",
     "GIT_CONFIG_GLOBAL": os.devnull,
     "GIT_TERMINAL_PROMPT": "0",
-    # ssh ignores HOME, so it would find root's settings and keys.
+    # ssh ignores HOME, so without these options it would use root's configuration and keys.
     "GIT_SSH_COMMAND": f"ssh -F {os.devnull} -o IdentityFile=none "
     f"-o StrictHostKeyChecking=accept-new -o UserKnownHostsFile={os.devnull} -o BatchMode=yes",
 }
@@ -30,7 +30,7 @@ def is_git(word: str) -> bool:
 
 
 def read(word: str) -> GitSource:
-    """Parses a git source.
+    """Parses the Git source of an ADD instruction, which has the form `URL[#REF[:DIRECTORY]]`.
 
     Raises:
         BuildError: the ref or subdirectory is invalid.

@@ -17,33 +17,38 @@ _UNLIMITED = -1
 
 
 class ContextListing(msgspec.Struct, frozen=True):
-    """A directory of the client."""
+    """A client's description of a directory that it offers as a build context: its path and its files."""
 
-    #: A secret of the client, under which the node caches the directory. If it is empty, nothing is cached.
+    #: A secret of the client that is part of the directory's cache key on the node. If it is empty, nothing is cached.
     owner: str = ""
-    #: Its path on the client.
+    #: The directory's path on the client.
     directory: str = msgspec.field(default="", name="folder")
-    #: `ReceivedContext.compare` checks them, unless they equal the cached ones.
+    #: The directory's files, subdirectories and symlinks, as received. `ReceivedContext.compare` validates them unless
+    #: they equal the cached listing.
     entries: object = None
 
 
 class BuildRequest(msgspec.Struct, frozen=True):
-    """What a client wants built. `Builder.build` and `RunSettings` explain the options. Unknown ones are ignored."""
+    """The request with which a client starts a build: the Dockerfile, the contexts and the options.
+
+    `Builder.build` and `RunSettings` explain the options. Unknown fields are ignored.
+    """
 
     names: tuple[str, ...] = ()
-    #: The Dockerfile's name and text. Without a text, the file is in the archive.
+    #: The Dockerfile's name and its text. If the text is empty, the Dockerfile is read from the main context.
     file: str = ""
     dockerfile: str = ""
     classic: bool = False
-    #: Whether the main context is `url`, or else an uploaded archive, instead of a listing. `classic` implies it.
+    #: Whether the main context is fetched from `url` or, if that is empty, uploaded as an archive. Otherwise `context`
+    #: lists it. `classic` implies this.
     archive: bool = False
     url: str = ""
     context: ContextListing = ContextListing()
-    #: The named contexts that are directories, images and URLs.
+    #: The named contexts by name, in three fields: directories, images and URLs.
     folders: dict[str, ContextListing] = {}
     images: dict[str, str] = {}
     urls: dict[str, str] = {}
-    #: Whether a listing has only the paths that the Dockerfile itself reads.
+    #: Whether the listings have only the paths that the Dockerfile itself reads, rather than the whole contexts.
     is_partial: bool = False
     progress: bool = False
 
@@ -56,10 +61,11 @@ class BuildRequest(msgspec.Struct, frozen=True):
     cache_from: tuple[str, ...] = ()
     pull: bool = False
 
-    #: The names to push the image and the shared cache under. `Publisher` explains them.
+    #: The names under which `Publisher` pushes the image (`push`) and the shared cache (`cache_to`).
     push: tuple[str, ...] = ()
     cache_to: tuple[str, ...] = ()
-    #: See `orch_model.builds.spec.PlatformRun`.
+    #: For one platform's run of a multi-platform build: the manifests that earlier runs have pushed, by name, and
+    #: whether this run is the last. See `orch_model.builds.spec.PlatformRun`.
     earlier: dict[str, list[object]] = {}
     is_last: bool = True
 
@@ -75,7 +81,11 @@ class BuildRequest(msgspec.Struct, frozen=True):
     def run_settings(
         self, *, is_privileged_allowed: bool, is_host_network_allowed: bool = False, network: BuildNetwork | None = None
     ) -> RunSettings:
-        """Returns the settings for all RUN steps, or raises BuildError for an invalid one."""
+        """Returns the settings that apply to all RUN steps, given what the node allows this build.
+
+        Raises:
+            BuildError: an extra host or a ulimit is invalid.
+        """
         gateway = network.host_gateway if network and self.network != "host" else "127.0.0.1"
         hosts = {name: gateway if address == "host-gateway" else address for name, address in self.hosts.items()}
         for name, address in hosts.items():
@@ -94,12 +104,12 @@ class BuildRequest(msgspec.Struct, frozen=True):
 
 
 def read_request(values: object) -> BuildRequest:
-    """Checks the decoded JSON of a request.
+    """Converts the decoded JSON of a client's request into a `BuildRequest`.
 
     Raises:
         BuildError: the client uses another version of the protocol, or a field has the wrong type.
     """
-    # A client of 0.2.0 states version 1 if its request uses none of the later fields.
+    # A client of orch 0.2.0 sends version 1 if its request uses none of the fields that were added later.
     if not isinstance(values, dict) or values.get("version") not in (1, protocol.VERSION):
         raise BuildError(
             "the client uses a different version of the build protocol than this node; use matching versions of orch"

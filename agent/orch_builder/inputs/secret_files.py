@@ -1,7 +1,7 @@
 """Exposes build secrets as files on a tmpfs while a step runs.
 
-A build locks its directory. If the build is killed, the next build or the agent finds the directory unlocked and
-removes it.
+Each build has a private directory for these files, and holds a lock on it. If the build is killed, the next build or
+the agent finds the directory unlocked and removes it.
 """
 
 import contextlib
@@ -19,7 +19,8 @@ from orch_model.builds.dockerfile.mount_specs import MountSpec
 #: The same limit as for cluster secrets and in Docker.
 SECRET_BYTES_MAX = 500 * 1024
 DEFAULT_DIRECTORY = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory created there is private
-#: Short, because the path of a socket has at most 107 bytes.
+#: The prefix of the private directories. It is short because they also hold sockets, whose paths have at most 107
+#: bytes.
 _PREFIX = "orch-tmp-"
 _TRY_LOCK = fcntl.LOCK_EX | fcntl.LOCK_NB
 
@@ -28,7 +29,7 @@ FindSecret = Callable[[str], bytes | None]
 
 
 class SecretFiles:
-    """The secrets provided to one build."""
+    """Provides the secrets of one build to its RUN steps, as bytes or as temporary files."""
 
     def __init__(self, find: FindSecret, directory: Path) -> None:
         """Gets secrets from `find`. Files are created in `directory`."""
@@ -72,7 +73,11 @@ def open_secrets(find: FindSecret, parent: Path | None) -> Iterator[SecretFiles]
 
 @contextlib.contextmanager
 def private_directory(parent: Path) -> Iterator[Path]:
-    """Yields a new, locked directory under `parent`, and removes it afterwards. It may be the parent of another."""
+    """Creates and yields a private directory under `parent`, and removes it afterwards.
+
+    The directory is locked while it is in use, so that `sweep` leaves it alone. It can itself be the `parent` of
+    another private directory.
+    """
     sweep(parent)
     directory = parent / f"{_PREFIX}{secrets.token_hex(4)}"
     with contextlib.ExitStack() as exit_stack:
@@ -88,7 +93,7 @@ def private_directory(parent: Path) -> Iterator[Path]:
 def sweep(parent: Path) -> None:
     """Removes the secret directories that killed builds left under `parent`."""
     for directory in parent.glob(f"{_PREFIX}*"):
-        # An error means that it is still locked, or being removed by its build.
+        # An OSError means that the directory's build still holds the lock, or is removing the directory.
         with contextlib.suppress(OSError), _locked(parent, _TRY_LOCK), _locked(directory, _TRY_LOCK):
             files.remove_tree(directory)
 

@@ -19,7 +19,7 @@ from orch_model.builds.file_patterns import IgnoreRules, PatternError, component
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A file or directory tree to copy."""
+    """A file or directory that a COPY or ADD instruction copies."""
 
     node: Node
     #: The name that it gets when copied into a directory.
@@ -31,7 +31,7 @@ class Source:
 
 
 class SourceTree:
-    """A tree that COPY reads from."""
+    """The files of a build context, stage or image, from which COPY and ADD select their sources."""
 
     def __init__(
         self,
@@ -75,13 +75,14 @@ class SourceTree:
         )
 
     def find(self, path: str, *, deep: bool = False) -> tuple[Source, ...]:
-        """Returns the sorted sources that match a path or pattern.
+        """Returns the files and directories that match one source argument of COPY or ADD, in sorted order.
 
         With `deep`, `**` matches any number of directories. A pattern may match nothing, as in `COPY package.json
         yarn.lock* ./`.
 
         Raises:
-            ContextError: a path without wildcards does not exist.
+            ContextError: a path without wildcards does not exist, the path leaves the tree, or the pattern is
+                malformed.
         """
         parts = [part for part in path.split("/") if part not in ("", ".")]
         if ".." in parts:
@@ -103,7 +104,7 @@ class SourceTree:
         return self._excluded.ignores(source.name) or self._excluded.ignores(source.path)
 
     def below(self, directory: Node) -> Iterator[tuple[str, Node]]:
-        """Yields each descendant of a directory with its relative path."""
+        """Yields the relative path and node of everything below a directory, except sockets and excluded paths."""
         pending = list(reversed(self._tree.children(directory)))
         start = len(directory.path.rstrip("/")) + 1
         while pending:
@@ -124,7 +125,7 @@ class SourceTree:
         return (Source(node, parts[-1] if parts else "", "/".join(parts)),)
 
     def _at_any_depth(self, directories: list[Node]) -> list[Node]:
-        """Returns directories and their descendants, each once, without following links."""
+        """Returns the given directories and everything below them, each once, without following symlinks."""
         by_path = {}
         for directory in directories:
             for node in (directory, *self._tree.walk(directory)):
@@ -154,20 +155,20 @@ class SourceTree:
                     nodes = [node for node in followed if node and node.is_directory]
         sources = []
         for node in nodes:
-            target = self._tree.lookup(node.path)  # A link stands for its target, but keeps its own name.
+            target = self._tree.lookup(node.path)  # A symlink is copied as its target, but keeps its own name.
             if target:
                 sources.append(Source(target, basename(node.path), node.path.lstrip("/")))
         return tuple(sources)
 
     def content_digest(self, node: Node) -> str:
-        """Returns the digest of a file."""
+        """Returns the SHA-256 digest of a file's content, reading the file only if the digest is not known yet."""
         if self._digests and node.source.startswith(self._directory):
             return self._digests.get(node.source[len(self._directory) :]) or _file_digest(node)
         return _file_digest(node)
 
 
 def context_tree(context: BuildContext) -> SourceTree:
-    """Returns the source tree of a build context."""
+    """Returns a `SourceTree` through which COPY and ADD can read a build context."""
     tree = MergedTree((str(context.path),))
     return SourceTree(
         tree, label=context.label, directory=f"{context.path}/", digests=context.digests, remembered=context.remembered
@@ -175,7 +176,10 @@ def context_tree(context: BuildContext) -> SourceTree:
 
 
 def digest(tree: SourceTree, sources: Iterable[Source], attributes: Attributes) -> str:
-    """Hashes the names, types, modes, owners, attributes and content of the sources. Timestamps are ignored."""
+    """Returns a digest of the sources of a COPY, ADD or bind mount, for the step's cache key.
+
+    The digest covers names, types, modes, owners, extended attributes and content, but not timestamps.
+    """
     total = hashlib.sha256()
     for source in sources:
         total.update(_record(tree, source.name, source.node, attributes))

@@ -25,7 +25,11 @@ class SshAgents:
     """The SSH agents that a client forwards to a build, by ID."""
 
     def __init__(self, has: Callable[[str], bool], send: Send) -> None:
-        """Forwards the agents that the client `has`. `send` takes a frame's kind and content. Both are thread-safe."""
+        """Sets up the forwarding of a client's SSH agents.
+
+        `has` returns whether the client offers the agent with a given ID. `send` sends a frame to the client, given its
+        kind and content. Both must be thread-safe.
+        """
         self.has = has
         self._send = send
         self._lock = threading.Lock()
@@ -34,7 +38,7 @@ class SshAgents:
 
     @contextlib.contextmanager
     def listening(self, name: str, directory: Path, *, uid: int, gid: int, mode: int) -> Iterator[Path]:
-        """Yields a temporary socket in `directory` that forwards to the agent `name`."""
+        """Yields the path of a temporary socket in `directory` that forwards to the client's SSH agent `name`."""
         path = directory / secrets.token_hex(4)  # socket paths have a low length limit
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
             try:
@@ -72,7 +76,10 @@ class SshAgents:
         self._close(number)
 
     def received(self, kind: bytes, content: bytes) -> None:
-        """Handles an agent frame from the client. Frames for closed connections are ignored."""
+        """Passes data from the client's SSH agent to the step's connection, or closes that connection.
+
+        `kind` and `content` are those of the client's frame. Frames for closed connections are ignored.
+        """
         number, data = content[: protocol.AGENT_NUMBER_BYTES], content[protocol.AGENT_NUMBER_BYTES :]
         connection = self._connections.get(number)
         if connection is None:

@@ -24,7 +24,9 @@ from orch_model.builds.dockerfile.stages import Stage
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
-    """Prepares a COPY or ADD step. Sources are located, downloaded and hashed immediately.
+    """Returns the cache key of a COPY or ADD step and the function that writes its layer.
+
+    The key depends on the sources' content, so they are located, downloaded and hashed immediately.
 
     Raises:
         DockerfileError: an option is invalid.
@@ -93,7 +95,11 @@ def _is_download(word: str) -> bool:
 
 
 def _local(tree: SourceTree, word: str, item: Instruction) -> tuple[Source, ...]:
-    """Returns the sources that match a path or pattern. With --parents, they keep their path after `/./`."""
+    """Returns the sources in a context, stage or image that match one argument of COPY or ADD.
+
+    With --parents, each source keeps its directories in its name, or only those after `/./` if the argument has that
+    marker.
+    """
     found = tree.find(word, deep=bool(item.flags.get("parents")))
     unpack = item.keyword == "ADD" and item.flags.get("unpack") != ""  # Only --unpack=false is stored as empty.
     if not item.flags.get("parents"):
@@ -147,7 +153,7 @@ def _url_source(job: Job, item: Instruction, url: str, destination: str) -> Sour
 
 
 def _file_source(path: Path, name: str) -> Source:
-    """Wraps a downloaded or generated file as a source."""
+    """Returns a COPY or ADD source for a file that the build has downloaded or written from a heredoc."""
     node = MergedTree((str(path.parent),)).lookup(f"/{path.name}", follow=False)
     assert node is not None
     return Source(node, name, name)

@@ -22,7 +22,8 @@ _ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
 
 #: The largest zstd frame without content: a header, an empty block and a checksum (RFC 8878, section 3.1.1).
 _EMPTY_ZSTD_BYTES = 25
-#: bzip2 returns a damaged block of about 900 kB as garbage, and reports the damage only at its end.
+#: How much of a bzip2 file to decompress to find out whether it is a tar. bzip2 returns a damaged block of about 900 kB
+#: as garbage, and reports the damage only at the block's end.
 _BZIP2_SAMPLE_BYTES = 4 << 20
 
 
@@ -40,7 +41,7 @@ class CopyPlan:
 
 
 def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
-    """Writes the sources into the layer.
+    """Copies the sources of a COPY or ADD instruction into the step's layer, unpacking archives for ADD.
 
     Raises:
         ContextError: a source cannot be written to its destination.
@@ -96,7 +97,8 @@ def is_archive(node: Node) -> bool:
     except ArchiveRefused as error:
         raise ArchiveRefused(f"{error}, or use COPY to add the file as it is") from error
     if compression == "zstd" and not start:
-        # The library reports no truncation: it returns nothing. Unpacking then fails for the missing end marker.
+        # The zstd library returns nothing for truncated input instead of failing. Treat the file as an archive, so that
+        # unpacking fails on the missing end marker.
         return node.status.st_size > _EMPTY_ZSTD_BYTES
     return is_header(start[:BLOCK_BYTES])
 
@@ -131,7 +133,10 @@ def _copy_directory(plan: CopyPlan, source: Source, writer: LayerWriter) -> None
 
 
 def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackLimits) -> None:
-    """Unpacks into the layer. As in Docker, the destination is the root for the archive's paths and links."""
+    """Unpacks an archive that is a source of ADD into the destination directory in the step's layer.
+
+    As in Docker, the archive's paths and links are resolved as if the destination were the root.
+    """
     destination = writer.tree.lookup(writer.make_directory(plan.destination, plan.attributes))
     assert destination is not None, "it was just created"
     upper, *lower = destination.sources
@@ -141,7 +146,10 @@ def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackL
 
 
 def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
-    """Returns an account's ID and primary group. A numeric name is used as both."""
+    """Looks up a name in the image's /etc/passwd or /etc/group, and returns its ID and primary group ID.
+
+    For a group, both values are the group's ID. A numeric name is returned as both without a lookup.
+    """
     if is_decimal(name) and len(name) < 11:
         return int(name), int(name)
     try:
@@ -164,7 +172,8 @@ def _line_of(lines: Sequence[str], name: str) -> list[str] | None:
         fields = line.split(":")
         if fields[0] != name or len(fields) < 4:
             continue
-        is_group = len(fields) == 4  # Its last field lists members, where a user has the ID of a group.
+        # A group's fourth field lists its members, whereas a user's is the ID of the primary group.
+        is_group = len(fields) == 4
         has_ids = is_decimal(fields[2]) and (is_group or is_decimal(fields[3]))
         if has_ids:
             return fields

@@ -1,6 +1,7 @@
-"""The steps that a build imports with --cache-from, from shared caches and images. See decision 106.
+"""Reuses build steps from the shared caches and images that --cache-from names. See decision 106.
 
-Only manifests and configs are read at first. A layer is downloaded when a step has its key. No failure ends the build.
+Only manifests and configs are read at first. A layer is downloaded when a step of the build has the same cache key. A
+cache that cannot be used causes a warning, and never fails the build.
 """
 
 import contextlib
@@ -34,17 +35,17 @@ from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 from orch_model.images.references import unambiguous
 
-#: Returns the credentials for an image's registry, or None for the node's own.
+#: Returns the credentials for an image's registry, or None to use the node's own credentials.
 FindLogin = Callable[[str], Login | None]
 _PARALLEL_READS = 4
 
 
 @dataclass(slots=True)
 class _Source:
-    """One cache or image."""
+    """A shared cache or image named by --cache-from, with the steps that it offers by cache key."""
 
     name: str
-    #: None for a local image, and once the registry has stopped responding.
+    #: The client for the source's registry. None for a local image, and once the registry has stopped responding.
     client: RegistryClient | None = None
     steps: dict[str, CachedStep] = field(default_factory=dict)
     #: The blob of each layer, by diff ID.
@@ -52,7 +53,11 @@ class _Source:
 
 
 class ImportedSteps:
-    """The imported steps of one build. They never enter the node's own cache under their keys."""
+    """The cached steps that one build can take from its --cache-from sources.
+
+    These steps are never added to the node's own cache under their keys, so they affect only the builds that name their
+    source.
+    """
 
     def __init__(self, store: ImageStore, log: StepLog, find_login: FindLogin) -> None:
         self._store = store
@@ -66,9 +71,10 @@ class ImportedSteps:
         self._clients.close()
 
     def add(self, name: str, platform: str, *, prefers_local: bool) -> None:
-        """Imports the steps of a cache or an image for a platform, or warns.
+        """Reads the steps that a shared cache or image offers for a platform. A failure only causes a warning.
 
-        A name with a slash is read from its registry unless `prefers_local` is set, because a local tag may be stale.
+        A name with a slash is read from its registry, because a local tag may be stale. With `prefers_local`, a local
+        image of that name is used if there is one.
         """
         try:
             local = self._local_source(name) if prefers_local or "/" not in name else None
@@ -77,7 +83,10 @@ class ImportedSteps:
             self._log.emit_warning(f"cannot use {name} as a cache source: {error}")
 
     def find(self, key: str, state: StageState, used_ns: int, stop: threading.Event) -> CachedStep | None:
-        """Returns a step with a key, from the first source that can supply its layer on top of `state`."""
+        """Returns the imported step with this cache key, downloading its layer if necessary, or None.
+
+        The step comes from the first source that can supply a layer which lies directly on the layers of `state`.
+        """
         for source in self._sources:
             step = source.steps.get(key)
             if step is None or not _follows(step, state):
@@ -86,10 +95,11 @@ class ImportedSteps:
                 return step
             stored = self._store.layers.get(step.chain_id)
             if stored and stored.diff_id != step.diff_id:
-                continue  # A base layer's diff ID is its chain ID, so a source could name any stored layer as one.
+                # A base layer's chain ID equals its diff ID, so a source could claim any stored layer as a base layer.
+                continue
             if stored or self._fetch(source, step, state, stop):
-                # This entry keeps the layer from garbage collection, so that the next build need not download it.
-                # No step has such a key.
+                # This cache entry protects the layer from garbage collection, so that the next build need not download
+                # it again. No real step has such a key.
                 unused_key = hashlib.sha256(f"imported layer {step.chain_id}".encode()).hexdigest()
                 self._store.steps.put(unused_key, step, used_ns)
                 return step
@@ -120,7 +130,7 @@ class ImportedSteps:
         return source
 
     def _fetch(self, source: _Source, step: CachedStep, state: StageState, stop: threading.Event) -> bool:
-        """Downloads and stores a step's layer, and returns whether that succeeded."""
+        """Downloads an imported step's layer into the store, and returns whether that succeeded."""
         client = source.client
         if client is None:
             return False
@@ -129,7 +139,8 @@ class ImportedSteps:
 
         def download() -> BinaryIO:
             with Downloads(self._store.root / "downloads", stop).fetched(client, blob, watchdog.count) as file:
-                return os.fdopen(os.dup(file.fileno()), "rb")  # the block removes the file
+                # Duplicate the descriptor, because leaving the block deletes the file.
+                return os.fdopen(os.dup(file.fileno()), "rb")
 
         try:
             with watchdog.run(download) as file:
@@ -140,21 +151,24 @@ class ImportedSteps:
                     chain_id=step.chain_id,
                     parents=state.chain_ids,
                     limits=DEFAULT_UNPACK_LIMITS,
-                    # Writing the cache again then needs no compression.
+                    # Record the blob, so that writing the cache again need not compress this layer.
                     gzip=(blob.digest, blob.size_bytes) if blob.media_type == LAYER_TYPE else ("", 0),
                 )
         except PullStopped:
             raise
         except (ImageError, OSError) as error:
             if isinstance(error, RegistryUnreachable | RegistryBusy):
-                source.client = None  # Otherwise every step would wait.
+                source.client = None  # Stop using this registry, or every later step would wait for it too.
             self._log.emit_warning(f"cannot use a layer of the cache {source.name}, so its step runs: {error}")
             return False
         return True
 
 
 def _follows(step: CachedStep, state: StageState) -> bool:
-    """Returns whether a step's layer lies directly on a stage's layers. A source can claim any layer for a key."""
+    """Returns whether an imported step's layer lies directly on top of a stage's current layers.
+
+    This must be checked because a cache source can claim any layer for a cache key.
+    """
     if not step.diff_id:
         return step.chain_id == (state.parent_chain or "")
     return step.chain_id == digests.chain_ids((*state.diff_ids, step.diff_id))[-1]
@@ -164,11 +178,14 @@ _Image = tuple[Mapping[str, CachedStep], Mapping[str, Descriptor]]
 
 
 def _read_images(client: RegistryClient, target: str, platform: str) -> list[_Image]:
-    """Returns the steps and blobs of each image for a platform under a tag or digest."""
+    """Reads the images for a platform that a tag or digest names in a registry.
+
+    Returns a pair for each image: its cached steps by cache key, and its layer blobs by diff ID.
+    """
 
     def read(document: str) -> Manifest | manifests.ImageIndex | None:
         found = client.manifest(document)
-        with contextlib.suppress(manifests.NotAnImage):  # as which BuildKit writes its caches
+        with contextlib.suppress(manifests.NotAnImage):  # BuildKit writes its caches as artifacts that are not images.
             return manifests.read(found.raw, found.media_type)
         return None
 

@@ -31,16 +31,18 @@ from orch_model.builds.expand import ExpansionError, expand, expand_text
 from orch_model.images.platforms import PORTABLE
 from orch_model.images.references import unambiguous
 
-#: Pulls an image by name and platform, or raises ImageError. May return a different local name.
+#: Pulls an image, given its name and platform, or raises ImageError. Returns the name under which the image was stored,
+#: or None if that is the given name.
 FetchImage = Callable[[str, str], str | None]
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedStep:
-    """A step that changes files, ready for a cache lookup or for execution."""
+    """A build step that changes files: the inputs to its cache key, and a function that writes its layer."""
 
     key: Mapping[str, object]
-    #: Writes to `diff` in the step's directory, given the lower directories and a callback for output.
+    #: Writes the layer to the `diff` subdirectory of the step's directory. Its arguments are that directory, the lower
+    #: layers' directories and a callback for output.
     write: Callable[[Path, tuple[str, ...], Output], None]
     #: Whether the files carry the client's timestamps, which differ between clients.
     has_client_times: bool = False
@@ -48,17 +50,17 @@ class PreparedStep:
 
 @dataclass(frozen=True, slots=True)
 class SourceLocation:
-    """The source of a COPY or mount: a build context, a stage or an image."""
+    """The build context, stage or image that a COPY or a mount reads from."""
 
     tree: SourceTree
-    #: The source's chain ID. It is None for a build context and empty if there are no layers.
+    #: The chain ID of the top layer. It is None for a build context, and "" for a stage or image without layers.
     chain_id: str | None
     is_context: bool
 
 
 @dataclass(slots=True)
 class Job:
-    """The state of one build, shared between its threads."""
+    """The options, resources and stage results of one running build, shared between its threads."""
 
     store: ImageStore
     runner: StepRunner
@@ -93,24 +95,26 @@ class Job:
     #: Fetches an image that is in no registry from another node. Returns its ID, or "" if there is none.
     fetch_base: Callable[[str], str] = lambda _name: ""
     node_name: str = "this node"
-    #: Receives the name and ID of each image that the build uses by a tag that no registry has given it.
+    #: Receives the name and ID of each image that the build refers to by tag and that did not come from a registry.
     on_local_base: Callable[[str, str], None] = lambda _name, _image_id: None
     stop: threading.Event = field(default_factory=threading.Event)
     #: The stages that have been started, by index.
     stages: dict[int, Future[StageState]] = field(default_factory=dict)
-    #: Decreasing last-used times for the steps, so that `StepCache` evicts later steps first.
+    #: Yields the last-used time for each step. The times decrease, so that `StepCache` evicts later steps first.
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
     _fetching: threading.Lock = field(default_factory=threading.Lock)
     #: The local name of each image that this build has pulled, by name and platform.
     _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
-    #: The results of `fetch_base`, so that all stages use the same image.
+    #: The result of `fetch_base` for each name, cached so that all stages use the same image.
     _bases: dict[str, str] = field(default_factory=dict)
 
     def expanded(self, state: StageState, item: Instruction, word: str, *, is_text: bool = False) -> str:
-        """Expands the variables in a word. With `is_text`, for heredocs and the JSON form, quotes are kept.
+        """Returns an argument of a Dockerfile instruction with its ENV and ARG variables expanded.
+
+        With `is_text`, which is for heredocs and the JSON form, quotes are kept.
 
         Raises:
-            DockerfileError: the word is malformed.
+            DockerfileError: the argument is malformed.
         """
         expander = expand_text if is_text else expand
         try:
@@ -119,10 +123,12 @@ class Job:
             raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
 
     def result_of(self, index: int) -> StageState:
-        """Waits for an earlier stage. The pool starts the stages in order, so this cannot deadlock.
+        """Waits for an earlier stage of the build to finish, and returns its final state.
+
+        The thread pool starts the stages in order, so this cannot deadlock.
 
         Raises:
-            StageStopped: that stage has failed.
+            StageStopped: the earlier stage has failed.
         """
         if self.stages[index].exception():
             raise StageStopped("another build step failed")
@@ -133,13 +139,15 @@ class Job:
         return self.store.lower_dirs_of(state.chain_ids)
 
     def image(self, name: str, platform: str = "") -> ImageInfo:
-        """Returns a local image, pulling it first if necessary. `platform` overrides the build's platform.
+        """Returns the image that a `FROM` or `from=` names, fetching it first if necessary.
+
+        `platform` overrides the build's platform.
 
         Raises:
             ImageNotFound: the image is missing and this build cannot pull.
             ImageError: the pull failed.
         """
-        # A named context with a tag stands for every spelling of that image.
+        # A named context whose name has a tag replaces that image, however the Dockerfile spells its name.
         replacement = None if "@" in name else self.named.get(tagged_name(name).lower())
         name = unambiguous(replacement if isinstance(replacement, str) else name)
         image = self._find_image(name, platform or self.platform or PORTABLE)
@@ -148,7 +156,7 @@ class Job:
         return image
 
     def _find_image(self, name: str, platform: str) -> ImageInfo:
-        if name.startswith("sha256:"):  # No registry can supply an ID, not even with --pull.
+        if name.startswith("sha256:"):  # An image cannot be pulled by its ID, so even --pull uses the local store.
             try:
                 return select(self.store, name, platform)
             except ImageNotFound as error:
@@ -175,7 +183,11 @@ class Job:
             return select(self.store, local_name, platform)
 
     def _stored_name(self, name: str) -> str:
-        """Returns the name, or the ID of another node's image if this node has none under the name."""
+        """Returns the name or ID under which to look up a base image in this node's store.
+
+        If the node has no image with this name, tries to fetch it from another node. Such a copy has no name, so its ID
+        is returned. In all other cases the name is returned unchanged.
+        """
         if name not in self._bases:
             with contextlib.suppress(ImageNotFound):
                 self.store.resolve(name)
@@ -184,7 +196,11 @@ class Job:
         return self._bases[name] or name
 
     def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
-        """Falls back to a local image for another platform with a warning, like BuildKit, or raises `pull_error`."""
+        """Returns the local image with this name, whatever its platform, after a pull has failed.
+
+        As in BuildKit, this causes a warning. If there is no such image, raises `pull_error`, with advice added if the
+        name may be that of the user's own image.
+        """
         try:
             image = self.store.resolve(name)
         except ImageNotFound:
@@ -197,7 +213,9 @@ class Job:
         return image
 
     def origin(self, name: str, stage: Stage) -> SourceLocation:
-        """Resolves `from=name` within a stage. An empty name means the build context.
+        """Returns the build context, earlier stage or image that `from=name` refers to in a stage.
+
+        An empty name means the main build context.
 
         Raises:
             ImageError: the image is unavailable.

@@ -39,7 +39,10 @@ class StepLog:
     """The progress reporter of a whole build. It serialises calls to the callback."""
 
     def __init__(self, progress: Progress, classic_steps: int = 0) -> None:
-        """Sends events to `progress`. A classic build gives its number of instructions."""
+        """Creates a log that sends build events to `progress`.
+
+        For a classic build, `classic_steps` is the total to show in "Step 2/5". It is 0 for other builds.
+        """
         self._classic_steps = classic_steps
         self._progress = progress
         self._number = 0
@@ -50,7 +53,7 @@ class StepLog:
         with self._lock:
             self._number += 1
             step = StepProgress(self, self._number)
-            if self._classic_steps:  # ONBUILD triggers add steps
+            if self._classic_steps:  # ONBUILD triggers can raise the number of steps beyond the expected total.
                 position = f"Step {self._number}/{max(self._number, self._classic_steps)} :"
             self._progress(BuildEvent(BuildEventKind.STARTED, self._number, f"{position} {text}".lstrip()))
         return step

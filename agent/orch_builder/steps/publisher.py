@@ -1,4 +1,8 @@
-"""Pushes the image and the shared cache of a run to registries. See decision 106."""
+"""Pushes a build's image and shared cache to registries. See decision 106.
+
+A multi-platform build has one run for each platform. Each run pushes its manifests by digest, and the last run tags an
+index of them all.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -25,12 +29,12 @@ _NOT_PERMITTED = "only a manager can record the push in its audit log; build thr
 
 
 class Publisher:
-    """The pushes of one run.
+    """Pushes the image and the shared caches of one build run, which covers one platform, to registries.
 
     Args:
-        store: has the layers.
-        request: says what to push, and what the earlier runs have pushed.
-        permitted: the names that the audit log has recorded.
+        store: the store that has the layers.
+        request: says what to push, and what the runs for earlier platforms have pushed.
+        permitted: the names that the build may push to, which the audit log has recorded.
         find_login: returns the credentials for a name. For a team, they must be the client's own.
 
     Raises:
@@ -51,23 +55,28 @@ class Publisher:
                 self._logins[name] = self._authorize(name)
             except NotPermitted as error:
                 raise NotPermitted(f"cannot push {name}: {error}") from error
-        #: What each name is to list: the manifests of the earlier runs, and then those of this one.
+        #: The manifests that each name's index will list: those of the earlier runs, followed by those of this run.
         self._manifests = {name: _descriptors(entries) for name, entries in request.earlier.items()}
         self._digest = ""
 
     @property
     def result(self) -> Mapping[str, object]:
-        """The fields that the pushes add to the RESULT frame."""
+        """The fields that describe the pushes in the RESULT frame that the client receives.
+
+        `digest` is the digest of the tagged image, or "". `manifests` has the descriptors pushed so far, by name.
+        """
         listed = {name: [*map(manifests.descriptor_json, each)] for name, each in self._manifests.items()}
         return {"digest": self._digest, "manifests": listed}
 
     def publish(self, log: StepLog, image: ImageInfo, stages: Sequence[StageState]) -> None:
-        """Pushes the image and writes the caches. Call it inside `ImageStore.ingesting`.
+        """Pushes the built image and the shared caches to their registries.
+
+        Call it inside `ImageStore.ingesting`.
 
         Args:
             log: receives the progress, and a warning for each cache that cannot be written.
-            image: the result of the run.
-            stages: the stages that it has built, the target first.
+            image: the built image.
+            stages: the stages that were built, the target stage first.
 
         Raises:
             ImageError: the image cannot be pushed.
@@ -92,10 +101,11 @@ class Publisher:
             step.done()
 
     def _authorize(self, name: str) -> Login | None:
-        """Returns the login for a push, or None for the node's own.
+        """Checks that the caller may push under a name, and returns the login to use, or None for the node's.
 
-        A team pushes only where the registry itself decides that it may. The node's credentials, or its place in the
-        network, would let it overwrite the images and caches of others.
+        A team may push only with its own login, to a registry that requires one, so that the registry decides what the
+        team can write. With the node's credentials or network access, a team could overwrite the images and caches of
+        others.
 
         Raises:
             NotPermitted: the caller may not push under that name.
@@ -116,7 +126,11 @@ class Publisher:
 
     @contextmanager
     def _explaining_denials(self) -> Iterator[None]:
-        """Replaces the advice to log the cluster in, which is of no use to a team."""
+        """Rewrites a `RegistryDenied` error in a team's build so that it advises `docker login`.
+
+        The usual advice is to log the cluster in to the registry, but a team cannot push with the cluster's
+        credentials.
+        """
         try:
             yield
         except RegistryDenied as error:
@@ -126,7 +140,10 @@ class Publisher:
             raise RegistryDenied(f"the registry has denied write access to your login; {advice}") from error
 
     def _push_image(self, image: ImageInfo, step: StepProgress) -> None:
-        """Uploads everything to every repository first, so that no name changes if an upload fails."""
+        """Pushes the built image under each requested name. Only the last platform's run sets the tags.
+
+        Everything is uploaded to every repository before any tag is set, so that no tag changes if an upload fails.
+        """
         config_raw = self._store.config_raw(image)
         with ExitStack() as pushers:
             uploaded = []
@@ -165,7 +182,10 @@ class Publisher:
                 progress(f"pushed {target.familiar}@{digest}")
 
     def _upload_stages(self, pusher: Pusher, stages: Sequence[StageState]) -> list[Descriptor]:
-        """Uploads an image for the target and for each other stage that has steps."""
+        """Uploads the build's stages as images for a shared cache, and returns their manifests' descriptors.
+
+        The target stage is always uploaded, and the other stages only if they have cacheable steps.
+        """
         platform = parse_platform(self._request.platform)
         target, *others = stages
         with_steps = [stage for stage in others if steps_from_history(stage.history, stage.diff_ids, stage.chain_ids)]

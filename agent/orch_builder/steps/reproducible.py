@@ -14,10 +14,10 @@ _LATEST_S = 253_402_300_799  # the end of the year 9999, the latest time that RF
 
 
 def epoch_s(text: str) -> int | None:
-    """Returns the value of the build argument in seconds since 1970, or None if it is empty.
+    """Parses the value of SOURCE_DATE_EPOCH into seconds since 1970. Returns None if the value is empty.
 
     Raises:
-        BuildError: it is not a number of seconds.
+        BuildError: the value is not a number of seconds.
     """
     if not text:
         return None
@@ -33,7 +33,10 @@ def rfc3339(seconds: int) -> str:
 
 
 def set_times(tree: Path, seconds: int, *, overwrite: bool) -> None:
-    """Clamps the timestamps in a tree to `seconds`. With `overwrite`, earlier timestamps are overwritten too."""
+    """Lowers every timestamp in a directory tree that is later than the Unix time `seconds` to that time.
+
+    With `overwrite`, earlier timestamps are set to `seconds` too.
+    """
     max_ns = seconds * 1_000_000_000
     for _, directories, names, parent in os.fwalk(tree):
         for name in (*directories, *names):

@@ -30,7 +30,7 @@ _SCRIPTS = "/dev/pipes"
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
-    """Prepares a RUN step.
+    """Returns the cache key of a RUN step and the function that runs its command to write its layer.
 
     Raises:
         DockerfileError: an option is invalid.
@@ -78,7 +78,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
                 splits_streams=job.classic,
             )
             code = job.runner.run(command, output)
-        if code != 0 and job.classic:  # clients look for these words
+        if code != 0 and job.classic:  # Docker's clients look for this exact wording.
             raise StepFailed(f"The command '{' '.join(args)}' returned a non-zero code: {code}", exit_code=code)
         if code != 0:
             raise StepFailed(
@@ -111,7 +111,7 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
     if security not in ("sandbox", "insecure"):
         raise fail(f"RUN --security={security} is unknown; choose sandbox or insecure")
     if security == "insecure" and not job.run.may_be_insecure:
-        # The cause makes this a denial for the client and the audit log.
+        # With NotPermitted as its cause, the client and the audit log treat the error as a denial.
         raise fail(
             "RUN --security=insecure is not allowed by default; build with --allow security.insecure, on a "
             "node that does not deny privileged, as an administrator"
@@ -120,7 +120,11 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
 
 
 def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tuple[tuple[str, ...], list[str]]:
-    """Returns the command's environment, and a copy for the cache key without undeclared proxies and secrets."""
+    """Returns the environment of a RUN command, and the part of it that belongs in the step's cache key.
+
+    Both are sequences of `NAME=value`. The key's part leaves out secrets, SSH_AUTH_SOCK, and proxy variables that no
+    ARG or ENV declares.
+    """
     env = dict(state.variables)
     env.setdefault("PATH", DEFAULT_PATH.partition("=")[2])
     key_environment = sorted(f"{name}={value}" for name, value in env.items())
@@ -136,7 +140,10 @@ def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tup
 
 
 def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str]:
-    """Returns the arguments and, for a heredoc with a shebang line, the script's text."""
+    """Returns the argument list of a RUN instruction, and the text of a script to mount for it.
+
+    The script is "" unless the command is a heredoc that starts with a shebang line.
+    """
     if not item.heredocs:
         return metadata.command_of(state.config, item), ""
     shell = state.config.shell or metadata.DEFAULT_SHELL
@@ -189,7 +196,11 @@ class _Mounter:
     fail: mount_specs.Fail
 
     def mount(self, spec: MountSpec, bind: tuple[SourceLocation, Source] | None) -> StepMount | None:
-        """Prepares a mount. Returns None for a missing optional secret or agent, or a secret without a target."""
+        """Sets up one `RUN --mount` option, and returns the mount to add to the step's container.
+
+        Returns None if there is nothing to mount: an optional secret or SSH agent is missing, or a secret has no target
+        path.
+        """
         match spec.kind:
             case "bind":
                 assert bind is not None
@@ -211,7 +222,7 @@ class _Mounter:
                 return self._agent(spec)
 
     def _fill(self, spec: MountSpec, target: Path) -> None:
-        """Populates a new cache."""
+        """Populates a new cache mount with the files that its `from=` option names, if it has that option."""
         if spec.origin:
             origin, source = _resolve_bind(self.job, self.stage, spec)
             _copy_tree(origin, source, target, link=False)
@@ -240,7 +251,10 @@ class _Mounter:
 
 
 def _bind_source(origin: SourceLocation, source: Source, directory: Path, *, read_only: bool) -> str:
-    """Returns the host path to bind. Sources that are writable or span several layers are copied first."""
+    """Returns the host path to mount for a `RUN --mount=type=bind`.
+
+    The source is copied first if the mount is writable, or if the source is a directory that spans several layers.
+    """
     node = source.node
     if read_only and not node.is_directory:
         return node.source

@@ -38,7 +38,8 @@ from orch_model.images.platforms import can_run
 
 #: The maximum number of stages built concurrently.
 PARALLEL_STAGES_MAX = 4
-#: How long a step waits for another build that runs it. That build's client may have been suspended.
+#: How long a step waits for another build that is running the same step. The wait is limited because that build's
+#: client may have been suspended.
 _TURN_WAIT_S = 600.0
 _TURN_POLL_S = 0.05
 _QUIET_POLLS = 20
@@ -95,7 +96,7 @@ class _Position:
 
 
 class _StageBuild:
-    """The execution of one stage."""
+    """Executes the instructions of one Dockerfile stage, taking steps from a cache where possible."""
 
     def __init__(self, job: Job, stage: Stage) -> None:
         self._job = job
@@ -103,20 +104,25 @@ class _StageBuild:
         self._label = f"{stage.label} " if len(job.plan.stages) > 1 else ""
 
     def run(self) -> StageState:
-        """Executes the base image's ONBUILD triggers and then the stage's instructions."""
+        """Builds the stage and returns its final state.
+
+        The base image's ONBUILD triggers run first, followed by the stage's own instructions.
+        """
         stage = self._stage
         own = sum(item.keyword in _STEP_KEYWORDS for item in stage.instructions)
         progress = self._job.log.start_step(stage.text, _Position(self._label, 1, 1 + own))
         with self._reporting_errors(progress, stage.line):
             state, triggers = self._base()
         progress.done()
-        is_directory = isinstance(self._job.named.get(stage.base), BuildContext)  # the client has sent all of it
+        # The client sends the whole of a named context that serves as a base.
+        is_directory = isinstance(self._job.named.get(stage.base), BuildContext)
         if self._job.is_partial and not is_directory and any(map(_may_read_a_context, triggers)):
             raise PartialContext(f"an ONBUILD trigger of {stage.base} needs the whole build context")
         total = 1 + own + sum(item.keyword in _STEP_KEYWORDS for item in triggers)
         number = 1
         for item in (*triggers, *stage.instructions):
-            # Here, so that the step's time does not include the wait. A trigger may name a stage that is not built.
+            # Wait for the stages that this instruction reads before its step starts, so that the step's time excludes
+            # the wait. A trigger may name a stage that is not being built.
             for index in self._job.plan.sources_of(item, stage) & self._job.stages.keys():
                 self._job.result_of(index)
             if self._job.stop.is_set():
@@ -133,7 +139,10 @@ class _StageBuild:
 
     @contextlib.contextmanager
     def _reporting_errors(self, progress: StepProgress | None, line: int) -> Iterator[None]:
-        """Adds the Dockerfile line to errors that lack it, and reports the step as failed."""
+        """Adds the Dockerfile line to errors that the block raises, and reports the step as failed.
+
+        If another stage has already failed, any error but `StepFailed` becomes `StageStopped`.
+        """
         try:
             yield
         except (BuildError, ImageError) as error:
@@ -194,7 +203,7 @@ class _StageBuild:
             escape=plan.dockerfile.escape,
             fail=lambda message: plan.dockerfile.error(item.line, message),
         )
-        if item.keyword == "ENV":  # It overrides an earlier ARG of the same name.
+        if item.keyword == "ENV":  # ENV overrides an earlier ARG of the same name.
             names = {self._job.expanded(state, item, word) for word in item.args[::2]}
             state = replace(state, args={name: value for name, value in state.args.items() if name not in names})
         if item.keyword == "ENTRYPOINT" and not state.sets_cmd:
@@ -229,11 +238,12 @@ class _StageBuild:
         return self._layer(state, prepared, item.text, progress)
 
     def _layer(self, state: StageState, prepared: PreparedStep, text: str, progress: StepProgress) -> StageState:
-        """Takes a step's layer from a cache, or else creates it."""
+        """Adds a step's layer to the stage and returns the new state. The step runs only if no cache has it."""
         store = self._job.store
         key = self._cache_key(state, prepared)
         used_ns = next(self._job.uses_ns)
-        # Teams share no steps on a node: secrets, proxies and cache mounts affect a layer but are not in its key.
+        # The key in the node's cache includes the team. Teams must not share steps, because secrets, proxies and cache
+        # mounts affect a layer without being in its key.
         local_key = self._cache_key(state, prepared, store.scope.team)
         if step := self._imported_step(state, key, used_ns) or self._local_step(local_key, used_ns):
             progress.cached()
@@ -250,7 +260,11 @@ class _StageBuild:
 
     @contextlib.contextmanager
     def _taking_turns(self, key: str, progress: StepProgress) -> Iterator[None]:
-        """Waits while another build runs the same step, so that it runs once and both continue with one layer."""
+        """Holds the lock for a step's cache key, first waiting for any other build that runs the same step.
+
+        The step then runs only once, and both builds continue with the same layer. The block runs without the lock
+        after `_TURN_WAIT_S`, or at once if this stage does not use the node's cache.
+        """
         job = self._job
         deadline_s = time.monotonic() + (_TURN_WAIT_S if self._uses_local_cache else 0)
         for attempt in itertools.count():
@@ -301,7 +315,11 @@ class _StageBuild:
         return not self._ignores_caches and not self._job.only_imported
 
     def _imported_step(self, state: StageState, key: str, used_ns: int) -> CachedStep | None:
-        """Takes precedence over the node's own step, because a shared cache has the later steps only for its layer."""
+        """Returns the step with this key from a --cache-from source, or None if there is none or caching is off.
+
+        An imported step takes precedence over the node's own cached step, because the later steps of a shared cache
+        only match on top of that cache's layer.
+        """
         return None if self._ignores_caches else self._job.imported_steps.find(key, state, used_ns, self._job.stop)
 
     def _local_step(self, key: str, used_ns: int) -> CachedStep | None:
@@ -335,7 +353,10 @@ def _may_read_a_context(item: Instruction) -> bool:
 
 
 def _copy_owner_and_mode(upper: Path, lower: str) -> None:
-    """Copies the lower root's owner and mode to the upper directory, because overlayfs shows the upper one's."""
+    """Gives a new layer's root directory the owner and mode of the root directory of the layer below.
+
+    overlayfs shows the upper directory's owner and mode for `/`, so they would otherwise change.
+    """
     status = Path(lower).stat()
     upper.chmod(status.st_mode & 0o7777)
     os.chown(upper, status.st_uid, status.st_gid)

@@ -7,8 +7,8 @@ from orch_builder.dockerfile.metadata import environment_of
 from orch_images.model import HistoryEntry, ImageConfig
 from orch_images.step_cache import CachedStep
 
-#: The comment of each history entry. Entries for steps append their cache key.
-#: This is a stored format: `steps_from_history` reads it from images that earlier versions of orch have pushed.
+#: The comment of each history entry that a build writes. Entries for steps append their cache key. This is a stored
+#: format: `steps_from_history` reads it from images that earlier versions of orch have pushed.
 COMMENT = "orch image build"
 KEY_CHARACTERS = 64
 
@@ -69,13 +69,16 @@ def _entry(text: str, created: str, *, empty_layer: bool, key: str = "") -> Hist
 def steps_from_history(
     history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids: Sequence[str]
 ) -> dict[str, CachedStep]:
-    """Returns the steps recorded in an image's history, by cache key."""
+    """Returns the build steps that orch has recorded in an image's history, by cache key.
+
+    This is what lets any image built by orch serve as a source for --cache-from.
+    """
     found: dict[str, CachedStep] = {}
     layers = iter(zip(diff_ids, chain_ids, strict=True))
     diff_id = chain_id = ""
     layers_with_history = sum(not entry.empty_layer for entry in history)
     for _ in range(len(diff_ids) - layers_with_history):
-        diff_id, chain_id = next(layers)  # a base image may have no history
+        diff_id, chain_id = next(layers)  # Skip the layers of a base image that has no history.
     for entry in history:
         if not entry.empty_layer:
             diff_id, chain_id = next(layers, ("", ""))

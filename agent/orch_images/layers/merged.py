@@ -44,7 +44,7 @@ class PathProblem(ImageError):  # noqa: N818
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A file or directory in the merged view."""
+    """A file, directory or symlink as it appears in a `MergedTree`, with its location on the host."""
 
     #: The absolute path in the merged view, with links resolved.
     path: str
@@ -56,28 +56,29 @@ class Node:
 
     @property
     def is_directory(self) -> bool:
-        """Whether it is a directory."""
+        """Whether this node is a directory."""
         return stat.S_ISDIR(self.status.st_mode)
 
     @property
     def is_symlink(self) -> bool:
-        """Whether it is a symbolic link."""
+        """Whether this node is a symbolic link."""
         return stat.S_ISLNK(self.status.st_mode)
 
     @property
     def is_special(self) -> bool:
-        """Whether it is a device node or a socket. Copies skip these."""
+        """Whether this node is a device or a socket, which are skipped when files are copied."""
         return stat.S_IFMT(self.status.st_mode) in (stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
 
     def layer(self) -> SafeRoot:
-        """Opens the layer that holds the topmost copy."""
+        """Opens the root directory of the topmost layer that has this file, as a `SafeRoot`."""
         return SafeRoot(self.source.removesuffix(self.path))
 
     def open(self) -> BinaryIO:
-        """Opens a regular file for reading.
+        """Opens this node for reading, provided that it is a regular file.
 
         Raises:
-            PathProblem: it is something else. A build step can create a node of any device of the host.
+            PathProblem: the node is not a regular file. The check matters because a build step can create a device node
+                for any device of the host.
         """
         if not stat.S_ISREG(self.status.st_mode):
             raise PathProblem(f"{self.path} is not a regular file; check the path")
@@ -87,10 +88,10 @@ class Node:
 
 
 class MergedTree:
-    """A stack of layer directories, topmost first."""
+    """A read-only view of layer directories, merged as overlayfs would merge them but without a mount."""
 
     def __init__(self, layers: Sequence[str]) -> None:
-        """Stacks `layers`, which are absolute paths of host directories."""
+        """Creates the merged view of `layers`, which are absolute paths of host directories, topmost first."""
         self._layers = tuple(layers)
 
     def root(self) -> Node:
@@ -107,7 +108,7 @@ class MergedTree:
         return None if missing else node
 
     def resolve(self, path: str) -> str:
-        """Resolves the links in a path. Missing components are left unchanged.
+        """Returns a path with its symlinks resolved within the layers. Missing components are left unchanged.
 
         Raises:
             PathProblem: there are too many links, or a parent is not a directory.
@@ -134,7 +135,10 @@ class MergedTree:
                 pending += reversed(self.children(node))
 
     def _walk(self, path: str, *, follow: bool) -> tuple[Node, list[str]]:
-        """Returns the last node that exists and the components beyond it."""
+        """Follows a path through the merged layers as far as it exists, resolving symlinks on the way.
+
+        Returns the last node that exists, and the remaining components, which are empty if the whole path exists.
+        """
         pending = _steps_reversed(path)
         trail = [self.root()]  # the nodes from the root to the current position
         links = link_steps = 0
@@ -192,7 +196,7 @@ class MergedTree:
             if not stat.S_ISDIR(status.st_mode):
                 if top is None:
                     return Node(path, status, candidate)
-                break  # A directory hides a file below it, and that file hides all that lies deeper.
+                break  # A directory in a higher layer hides this file, and this file hides the layers below it.
             if top is None:
                 top = status
             merged.append(candidate)
@@ -207,9 +211,10 @@ def _steps_reversed(path: str) -> list[str]:
 
 
 def _take_missing(first: str, pending: list[str]) -> list[str]:
-    """Takes the components below a missing directory from `pending`, and returns its name and theirs.
+    """Pops the rest of a path from the stack `pending`, once its component `first` has proved missing.
 
-    Returns an empty list as soon as `..` leads back out of it, because the rest of the path may contain links.
+    Returns `first` and the components below it. If `..` leads back out of `first`, stops there and returns an empty
+    list, because the rest of the path may contain symlinks that must be resolved.
     """
     missing = [first]
     while pending and missing:
@@ -244,20 +249,23 @@ class Attributes:
 
 
 class LayerWriter:
-    """A writer that changes an upper directory as overlayfs would for a process in the container."""
+    """Writes files into an upper layer directory as overlayfs would for a container, but without a mount."""
 
     def __init__(self, upper: str, lower: Sequence[str]) -> None:
         """Writes into `upper`, an existing directory above `lower` (topmost first)."""
         self._upper = upper
         self.tree = MergedTree((upper, *lower))
-        #: Caches the last parent directory, because siblings are copied consecutively. It cannot go stale: replacing a
-        #: link in its path means writing to another directory, which replaces this entry.
+        #: The last parent directory's path and node, cached because siblings are copied consecutively. The entry cannot
+        #: go stale: replacing a link in its path means writing to another directory, which replaces the entry.
         self._last: tuple[str, Node] | None = None
         self._held_root: SafeRoot | None = None
 
     @contextlib.contextmanager
     def holding_directories(self) -> Iterator[None]:
-        """Keeps directories open between the calls in a block, in which nothing else may change the upper one."""
+        """Keeps directory descriptors open across this writer's calls within the block, to speed up many writes.
+
+        Nothing else may change the upper directory during the block.
+        """
         with SafeRoot(self._upper) as root:
             self._held_root = root
             try:
@@ -325,20 +333,22 @@ class LayerWriter:
                     copy_attributes(descriptor, node, attributes)
 
     def hard_link(self, node: Node, path: str) -> None:
-        """Makes `path` another name of a file, or a copy if that is impossible. Neither may be modified afterwards.
+        """Creates `path` as a hard link to the file `node`, or as a copy if linking is impossible.
+
+        Neither file may be modified afterwards.
 
         Raises:
-            PathProblem: it would replace a directory.
+            PathProblem: `path` is an existing directory.
         """
         path, present = self._place(path, Attributes())
-        if node.source == self._upper + path:  # a link in the destination leads back to the file
+        if node.source == self._upper + path:  # A symlink in the destination leads back to the file itself.
             return
         if not (present and present.is_directory):
             with contextlib.suppress(OSError), node.layer() as source, self._cleared(path) as (parent, name):
                 source_parent, source_name = source.parent(node.path)
                 os.link(source_name, name, src_dir_fd=source_parent, dst_dir_fd=parent, follow_symlinks=False)
                 return
-        self.copy(node, path, Attributes())  # another file system, or too many links
+        self.copy(node, path, Attributes())  # The file is on another file system, or has too many links.
 
     def symlink(self, path: str, target: str) -> None:
         """Creates a symbolic link, or raises FileExistsError if the upper directory already has `path`."""
@@ -359,7 +369,10 @@ class LayerWriter:
             os.fchmod(file.fileno(), attributes.mode_of(stat.S_IFREG | 0o644))
 
     def _place(self, path: str, attributes: Attributes) -> tuple[str, Node | None]:
-        """Creates the parent of `path`. Returns the path with its parent resolved, and any existing node there."""
+        """Prepares to write `path` by creating its parent directories in the upper layer.
+
+        Returns the path with the symlinks in its parent resolved, and the node that already exists there, or None.
+        """
         directory, _, name = path.rpartition("/")
         if self._last is None or self._last[0] != directory:
             node = self.tree.lookup(directory)
@@ -397,9 +410,10 @@ def _times_ns(node: Node) -> tuple[int, int]:
 
 
 def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
-    """Copies the content of the directory `top` into a directory that containers may change at the same time.
+    """Copies the content of an image's directory `top` into a directory that containers may be changing.
 
-    Unlike `LayerWriter`, this opens nothing that a container could replace with a device. Existing files are kept.
+    Unlike `LayerWriter`, this opens nothing that a container could replace with a device. Files that already exist in
+    `target` are kept.
 
     Raises:
         PathProblem: something replaced an entry during the copy.
@@ -477,7 +491,7 @@ def _copy_content(source: int, target: int, status: os.stat_result) -> None:
 
 
 def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
-    """Returns the start and end of each part of a file that is not a hole."""
+    """Yields the start and end offsets of each part of a sparse file that is not a hole."""
     end = 0
     while True:
         try:
@@ -491,7 +505,10 @@ def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
 
 
 def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Callable[[], None] = lambda: None) -> None:
-    """Copies a directory of an image into `data`, with owners and modes, if the image has that directory.
+    """Copies the directory `path` of an image into `data`, with owners and modes, to initialise a volume.
+
+    `layers` are the image's layer directories, topmost first. Does nothing if the image has no such directory.
+    `on_start` is called before the copy, unless the directory is empty.
 
     Raises:
         PathProblem: the image's content cannot be copied.

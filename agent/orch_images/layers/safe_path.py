@@ -11,7 +11,7 @@ from typing import Self
 from orch_images.errors import ArchiveRefused
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-#: Creates a file, and fails if anything has its name.
+#: The flags for `os.open` that create a new file, and fail if the name already exists.
 NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _CACHED_DIRECTORIES = 32
 _UID_MAP = Path("/proc/self/uid_map")
@@ -38,7 +38,10 @@ def split_path(path: str, *, depth_max: int) -> tuple[str, ...]:
 
 
 class SafeRoot:
-    """A root that paths cannot escape. Recently used directories stay open, because archives group siblings."""
+    """Opens directories below a root without following symlinks, so that no path can escape the root.
+
+    Recently used directories stay open, because the entries of one directory are usually adjacent in an archive.
+    """
 
     def __init__(self, root: str) -> None:
         self._root_fd = os.open(root, _OPEN_DIRECTORY)
@@ -95,19 +98,25 @@ class SafeRoot:
         return self.directory(parts[:-1], create=False), parts[-1]
 
     def clear(self, path: str) -> tuple[int, str]:
-        """Removes the file or link at `path` if there is one. Returns and raises the same as `parent`."""
+        """Removes the file or symlink at `path`, if there is one, to make room for a new entry.
+
+        Returns a descriptor of the parent directory, valid until the next call, and the last component of `path`.
+
+        Raises:
+            ArchiveRefused: a directory in the path is missing or is a link, or a component is not a plain name.
+        """
         parent, name = self.parent(path)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=parent)
         return parent, name
 
     def forget(self, parts: tuple[str, ...]) -> None:
-        """Drops descriptors at or below `parts`, because that directory was replaced."""
+        """Closes the cached descriptors of the directory `parts` and its descendants, after it was replaced."""
         for key in [key for key in self._open if key[: len(parts)] == parts]:
             os.close(self._open.pop(key))
 
     def _open_depth(self, parts: tuple[str, ...]) -> int:
-        """Returns the depth of the nearest ancestor that is open. The root has depth 0."""
+        """Returns the depth of a directory's nearest ancestor that has a cached descriptor, or 0 for the root."""
         for depth in range(len(parts) - 1, 0, -1):
             if parts[:depth] in self._open:
                 return depth
@@ -166,14 +175,15 @@ def is_whiteout(status: os.stat_result) -> bool:
 
 
 def is_plain_name(name: str) -> bool:
-    """Returns whether a name can only mean one entry of the directory in which it is looked up."""
+    """Returns whether a name is a single path component: not empty, `.` or `..`, and without `/` or NUL."""
     return name not in ("", ".", "..") and "/" not in name and "\0" not in name
 
 
 def name_on_disk(name: str) -> str:
-    """Returns a name as a directory listing would spell it, or "" if no file can have it.
+    """Normalises a file name to the string that listing its directory would return.
 
-    Different strings can be the same bytes: a letter, and the surrogates that stand for its bytes (PEP 383).
+    Different strings can encode to the same bytes: a letter, and the surrogate escapes for its bytes (PEP 383). Returns
+    "" if the name cannot be encoded, so that no file can have it.
     """
     try:
         return os.fsdecode(os.fsencode(name))

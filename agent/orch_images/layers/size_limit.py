@@ -18,15 +18,19 @@ DEPTH_MAX = 256
 _MEASURE_INTERVAL_S = 60.0
 _BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
 _ENTRY_BYTES = 4096  # the minimum charge per file, so that empty files cannot exhaust inodes
-_SPARE_BYTES = 1 << 16  # for what `reserve` cannot foresee, such as parent directories that are copied up
+_SPARE_BYTES = 1 << 16  # A margin for what `reserve` cannot foresee, such as parent directories that are copied up.
 
 
 class TooDeepError(Exception):
-    """The tree is deeper than `DEPTH_MAX`."""
+    """Raised when a directory tree is nested deeper than `DEPTH_MAX`."""
 
 
 class LayerLimit:
-    """Watches the overlay upper directory `upper` of the container whose first process is `pid`."""
+    """Checks a running container's writable layer against a size limit.
+
+    `upper` is the overlay's upper directory, and `pid` is the container's first process. Deleted files that the
+    container keeps open count towards the limit.
+    """
 
     def __init__(self, upper: str, pid: int, limit_bytes: int) -> None:
         """Starts watching; the first check measures the layer."""
@@ -38,10 +42,10 @@ class LayerLimit:
         self._measure_at_s = 0.0
 
     def is_due(self) -> bool:
-        """Returns whether `violation` would measure the layer. It touches none of the container's files.
+        """Returns whether it is time to measure the layer again. Touches none of the container's files.
 
-        The layer is measured whenever usage of the whole file system has grown by the layer's remaining allowance. It
-        is also measured once a minute, because deletions elsewhere can hide growth.
+        A measurement is due once usage of the whole file system has grown by more than the layer had left under its
+        limit. One is also due every minute, because deletions elsewhere can hide growth.
         """
         try:
             disk = os.statvfs(self._upper)
@@ -53,7 +57,10 @@ class LayerLimit:
         return self._room_bytes < 0 or time.monotonic() >= self._measure_at_s
 
     def violation(self) -> str:
-        """Describes how the layer exceeds its limit, or returns "" if it does not. This call blocks."""
+        """Returns a message if the writable layer exceeds its limit, and "" otherwise.
+
+        Measures the layer only if `is_due`, and returns "" if it is not. This call blocks.
+        """
         if not self.is_due():
             return ""
         try:
@@ -66,8 +73,11 @@ class LayerLimit:
         return f"the writable layer exceeds its limit of {self._limit_bytes / (1 << 20):g} MiB"
 
     def reserve(self, size_bytes: int) -> bool:
-        """Returns whether a new file fits, and counts it if so. Use either this or `violation`. This call blocks."""
-        needed_bytes = size_bytes + 2 * _ENTRY_BYTES  # its last block, and its share of the directory
+        """Returns whether a new file of this size fits under the layer's limit, and if so counts it as used.
+
+        Use either this method or `violation` on one instance, not both. This call blocks.
+        """
+        needed_bytes = size_bytes + 2 * _ENTRY_BYTES  # Allow for the file's last block and its share of the directory.
         if self._room_bytes < needed_bytes:
             with contextlib.suppress(TooDeepError):
                 self._room_bytes = self._measure_room() - _SPARE_BYTES
@@ -93,7 +103,9 @@ class LayerLimit:
 def walk(
     name: str, parent_fd: int | None = None, depth: int = 0, *, device: int | None = None
 ) -> Generator[os.stat_result, None, None]:
-    """Yields the status of everything below a directory, or only of what is on `device`.
+    """Yields the `lstat` result of everything below the directory `name`, without following symlinks.
+
+    With `device`, entries on other file systems are skipped.
 
     Raises:
         TooDeepError: the tree is deeper than `DEPTH_MAX`.

@@ -21,7 +21,7 @@ log = loggers.get("images")
 
 
 class Snapshots:
-    """The writable layers under one directory. Only one process may use them at a time."""
+    """Manages the writable layers of a node's containers. Only one process may use the directory at a time."""
 
     def __init__(self, root: Path) -> None:
         """Opens `root`, creating it if necessary."""
@@ -36,9 +36,9 @@ class Snapshots:
         self._worker.start()
 
     def prepare(self, task_id: str, mount_point: Path | None = None) -> tuple[str, str]:
-        """Returns the task's upper and work directories, creating them if necessary.
+        """Returns the overlayfs upper and work directories of a task, creating them if necessary.
 
-        They are placed under `mount_point` if the task has its own file system.
+        They are placed under `mount_point` if the task's writable layer has its own file system.
 
         Raises:
             ValueError: the ID is not a valid directory name.
@@ -57,7 +57,10 @@ class Snapshots:
         return self._directory(task_id) / "upper"
 
     def backing_file(self, task_id: str) -> Path:
-        """Returns the path for a task's own file system, which is removed with the task."""
+        """Returns the path of the ext4 image for a task whose writable layer has its own file system.
+
+        The file is removed together with the task's layer.
+        """
         return self._directory(task_id) / "layer.ext4"
 
     def remove(self, task_id: str) -> None:

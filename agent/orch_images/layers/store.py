@@ -49,7 +49,7 @@ class Layer:
     origin_bytes: int = 0
     #: The media type of that blob.
     origin_type: str = ""
-    #: The digest and size of its blob from a push or a shared cache; empty if there was none.
+    #: The digest and size of the layer's gzipped blob, known from a push or a shared cache; otherwise empty and 0.
     gzip_digest: str = ""
     gzip_bytes: int = 0
 
@@ -58,9 +58,11 @@ class LayerStore:
     """The unpacked layers under one directory. Callers must hold the ingest lock while adding layers."""
 
     def __init__(self, root: Path, staging: Path, *, durable: bool, repack: bool = False) -> None:
-        """Stores layers in `root`.
+        """Opens the layer store in `root`.
 
-        `staging` must be on the same file system, and the caller is responsible for clearing it.
+        `staging` is the directory for unfinished layers. It must be on the same file system, and the caller is
+        responsible for clearing it. With `durable`, layers are synced to disk.
+
         With `repack`, built and imported layers are packed and then unpacked again. This discards anything that the
         digest does not cover (sockets, the root's mode, files named like whiteouts), which matters because layers with
         the same digest are shared between users.
@@ -122,11 +124,11 @@ class LayerStore:
         origin: tuple[str, int, str] = ("", 0, ""),
         gzip: tuple[str, int] = ("", 0),
     ) -> Layer:
-        """Unpacks, verifies and stores a layer archive, which may be compressed.
+        """Unpacks a layer's tar, which may be compressed, verifies it, and returns the stored layer.
 
-        Nothing is stored on failure. `parents` are the chain IDs of the stored layers below it, lowest first. `origin`
-        and `gzip` hold those fields of `Layer`. A layer that is already stored keeps its own, because `source` is
-        then not verified.
+        Nothing is stored on failure. `parents` are the chain IDs of the stored layers below this layer, lowest first.
+        `origin` (blob, size and media type) and `gzip` (digest and size) set those fields of `Layer`. If the layer is
+        already stored, it is returned with its fields unchanged, because `source` is then not read or verified.
 
         Raises:
             DigestMismatch: the archive does not match `diff_id`.
@@ -161,12 +163,15 @@ class LayerStore:
             files.remove_tree(stage)
 
     def update(self, layer: Layer) -> None:
-        """Replaces the description of a stored layer."""
+        """Rewrites the metadata file (`layer.json`) of a stored layer."""
         path = self._directory(layer.chain_id) / _DESCRIPTION
         write_file(path, json.dumps(asdict(layer)).encode(), durable=self._durable)
 
     def remembered_digests(self, chain_id: str) -> RememberedDigests:
-        """Returns the digests of files in the chain that ends with a layer. Those files never change."""
+        """Returns the cache of COPY source digests for the file system whose top layer has this chain ID.
+
+        The cached digests never go stale, because stored layers are immutable.
+        """
         return RememberedDigests(self._directory(chain_id))
 
     def write(self, chain_id: str, write: Callable[[bytes], object]) -> None:
@@ -208,13 +213,14 @@ class LayerStore:
             files.remove_tree(stage)
 
     def adopt(self, tree: Path, parent_chain: str | None, parents: Sequence[str] = ()) -> Layer:
-        """Moves a build step's output into the store as a layer.
+        """Moves the directory that a build step has written into the store, and returns it as a layer.
 
-        `tree` must be inside a directory from `stage` and no longer exists afterwards. See `unpack` for `parents`.
+        `tree` must be inside a directory from `stage`, and no longer exists afterwards. `parents` are the chain IDs of
+        the layers below, lowest first, and `parent_chain` is the topmost of them, or None.
         """
         digest = hashlib.sha256()
         with ThreadPoolExecutor(1, thread_name_prefix="sync") as pool:
-            # The disk works while the layer is hashed, which leaves little for the sync of `_commit`.
+            # Sync to disk while the layer is being hashed, so that the sync in `_commit` has little left to do.
             syncing = pool.submit(files.sync_tree, tree) if self._durable else None
             written = write_layer(str(tree), digest.update)
         if syncing:

@@ -23,7 +23,8 @@ from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import ArchiveRefused, StoreCorrupt
 from orch_images.layers.safe_path import SafeRoot
 
-#: A larger record is dropped, leaving the layer usable but not reproducible. A million entries need about 50 MiB.
+#: The size limit for a tar record. A larger record is dropped, which leaves the layer usable but not reproducible. A
+#: million entries need about 50 MiB.
 RECORD_BYTES_MAX = 256 * 1024 * 1024
 _RECORD = "tar.record"
 _REPLACED = "replaced"
@@ -36,7 +37,10 @@ Write = Callable[[bytes], object]
 
 
 class TarRecorder:
-    """A writer of one tar record. `TarStream` and `Extractor` feed it during unpacking."""
+    """Records a layer's tar headers and padding during unpacking, so that the tar can be reproduced later.
+
+    `TarStream` passes in the bytes that are not file content, and `Extractor` reports where each file's content went.
+    """
 
     def __init__(self, directory: Path, max_bytes: int = RECORD_BYTES_MAX) -> None:
         """Creates the record in the layer's directory."""
@@ -46,7 +50,7 @@ class TarRecorder:
         self._compressor = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
         self._left_bytes = max_bytes
         self._raw = bytearray()
-        #: The number of frames with file content so far. A preserved file has it in its name.
+        #: The number of frames with file content so far. It is part of the name of each preserved file.
         self._content_frames = 0
 
     def raw(self, data: bytes) -> None:
@@ -57,7 +61,10 @@ class TarRecorder:
             del self._raw[:_RAW_BYTES]
 
     def content(self, parts: tuple[str, ...], size_bytes: int, offset: int = 0) -> None:
-        """Records that the next `size_bytes` of the tar are in the file `parts`, starting at `offset`."""
+        """Records that the next `size_bytes` of the tar can be read from an unpacked file, at `offset`.
+
+        `parts` are the components of the file's path in the layer.
+        """
         if size_bytes:
             location = "/".join(parts) + (f"\0{offset}" if offset else "")
             self._frame(bytes(self._raw), os.fsencode(location), size_bytes)
@@ -65,7 +72,10 @@ class TarRecorder:
             self._content_frames += 1
 
     def keep_replaced(self, parent: int, name: str, parts: tuple[str, ...]) -> None:
-        """Preserves a file that a later entry with the same name is about to replace."""
+        """Moves aside an unpacked file that a later tar entry with the same name is about to replace.
+
+        The file's content is still needed to reproduce the tar.
+        """
         self._replaced.mkdir(mode=0o700, exist_ok=True)
         preserved = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._content_frames}"
         if preserved.exists():  # no content was written since, so this is a link and the original is already preserved

@@ -31,7 +31,7 @@ WHITEOUT_PREFIX = ".wh."
 OPAQUE_NAME = ".wh..wh..opq"
 _AUFS_PREFIX = ".wh..wh."
 _LINK_BYTES_MAX = 4095  # PATH_MAX without its NUL
-#: Errors caused by the entry rather than by the node.
+#: The errno values that blame the archive's entry rather than the node.
 _INVALID_ENTRY = (errno.ENAMETOOLONG, errno.EINVAL, errno.ERANGE, errno.E2BIG, errno.EMLINK)
 _ZEROS = bytes(CHUNK_BYTES)
 _HOLE_BYTES_MIN = 4096
@@ -48,12 +48,12 @@ class UnpackResult:
 
 
 class Extractor:
-    """An extractor of one archive into one directory.
+    """Unpacks one untrusted tar archive into a directory, without letting any entry escape it.
 
     Args:
         target: an existing directory that nothing else writes to.
         limits: the limits for paths.
-        whiteouts: whether the archive is a layer.
+        whiteouts: whether the archive is a layer, whose OCI whiteouts are converted to overlayfs whiteouts.
         lower: the directories that overlayfs will stack below `target`, topmost first. They are only read.
         recorder: records where the content of each file is in the archive.
     """
@@ -80,7 +80,7 @@ class Extractor:
         self._skipped_devices: set[_Parts] = set()
 
     def extract(self, entries: TarStream) -> UnpackResult:
-        """Writes all entries.
+        """Unpacks all entries of the archive into the target directory, and returns their count and size.
 
         Raises:
             ArchiveRefused: an entry is malformed or cannot exist in a file system.
@@ -126,12 +126,13 @@ class Extractor:
     # ---- paths ----------------------------------------------------------------------------------
 
     def _resolve(self, path: str) -> _Parts:
-        """Returns the components of a path after following every symbolic link but the last component."""
+        """Splits an entry's path into components, resolving the symlinks in all but the last component."""
         parts = split_path(path, depth_max=self._limits.path_depth)
         if parts[:-1] in self._directories:
             return parts  # The parent is known to be a real directory, so there is no link to follow.
         parent = "/".join(parts[:-1])
-        # A directory hides whatever else a lower layer has there: a file, a link to one, or a loop.
+        # If a lower layer has a file, a link to a file or a link loop at the parent's path, ignore the lower layers:
+        # the new directory hides that entry.
         tree = self._tree if self._can_be_directory(parent) else MergedTree((self._target,))
         return split_path(f"{tree.resolve(parent)}/{parts[-1]}", depth_max=self._limits.path_depth)
 
@@ -143,7 +144,10 @@ class Extractor:
         return node is None or node.is_directory
 
     def _is_redundant_whiteout(self, path: str) -> bool:
-        """Returns whether the path is a whiteout under a file of this layer, which already hides it."""
+        """Returns whether an entry is a whiteout below a path that this layer has replaced with a file.
+
+        Such a whiteout is redundant, because the file already hides everything that was below that path.
+        """
         parent, _, name = path.rpartition("/")
         if not name.startswith(WHITEOUT_PREFIX):
             return False
@@ -159,7 +163,10 @@ class Extractor:
         return self._tree.lookup("/".join(parts), follow=False)
 
     def _make_parents(self, root: SafeRoot, parts: _Parts) -> None:
-        """Creates directories that have no entry. They keep the owner and mode that they have in lower layers."""
+        """Creates the directory `parts` and its parents, for archives that have no entries for them.
+
+        A directory that exists in a lower layer keeps its owner and mode from there.
+        """
         if parts in self._directories:
             return
         self._make_parents(root, parts[:-1])
@@ -171,7 +178,10 @@ class Extractor:
             self._directories[parts] = below.status.st_mtime_ns
 
     def _clear(self, root: SafeRoot, parts: _Parts) -> int:
-        """Removes an earlier entry recursively and returns the file descriptor of its parent."""
+        """Removes whatever the target directory already has at the path `parts`, recursively.
+
+        Returns a file descriptor of the path's parent directory.
+        """
         name = parts[-1]
         parent = root.directory(parts[:-1], create=False)
         present = _status(parent, name)
@@ -205,11 +215,12 @@ class Extractor:
                     files.require_space(descriptor)
                     self._unchecked_bytes = 0
                 if len(data) >= _HOLE_BYTES_MIN and _ZEROS.startswith(data):
-                    continue  # packing a layer turns holes into zeros
+                    # Leave a hole for a run of zeros, because packing a layer has turned its holes into zeros.
+                    continue
                 end = offset
                 while end < offset + len(data):
                     end += os.pwrite(descriptor, data[end - offset :], end)
-            if end < entry.size:  # It ends with a hole.
+            if end < entry.size:  # The file ends with a hole.
                 os.ftruncate(descriptor, entry.size)
             _set_metadata(descriptor, entry)
             os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
@@ -283,7 +294,7 @@ class Extractor:
         if name == OPAQUE_NAME:
             os.setxattr(parent, OPAQUE_XATTR, b"y")
         if name.startswith(_AUFS_PREFIX):
-            return  # These names are AUFS's own records, and do not stand for a deleted file.
+            return  # These names are AUFS's own metadata, and do not mark a deleted file.
         hidden = name.removeprefix(WHITEOUT_PREFIX)
         if hidden in ("", ".", ".."):
             raise ArchiveRefused(f"the layer has the malformed whiteout {name[:200]!r}; rebuild the image")
@@ -295,10 +306,13 @@ class Extractor:
             os.setxattr(root.directory((*parts[:-1], hidden), create=False), OPAQUE_XATTR, b"y")
 
     def _remove_aufs_directories(self, root: SafeRoot) -> None:
-        """Removes AUFS directories such as `.wh..wh.plnk`. They were unpacked because hard links point into them."""
+        """Removes AUFS metadata directories, such as `.wh..wh.plnk`, once a layer has been unpacked.
+
+        They were unpacked only because hard links can point into them.
+        """
         found = [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]
         for parts in found:
-            if parts in self._directories:  # It may have been removed with its parent.
+            if parts in self._directories:  # The directory may have been removed together with its parent.
                 self._clear(root, parts)
 
 
@@ -310,7 +324,10 @@ def _status(parent: int, name: str) -> os.stat_result | None:
 
 
 def _set_metadata(descriptor: int, entry: TarEntry) -> None:
-    """Sets the owner, mode and attributes. The owner is first, because chown clears setuid bits and capabilities."""
+    """Gives an unpacked file the owner, mode and extended attributes of its tar entry.
+
+    The owner is set first, because chown clears setuid bits and capabilities.
+    """
     try:
         os.fchown(descriptor, entry.uid, entry.gid)
     except OSError as error:

@@ -5,12 +5,16 @@ import os
 from collections.abc import Mapping
 
 _KEPT = ("user.", "security.capability", "system.posix_acl_")
-#: The file system or the type of file does not support the attribute. containerd skips these too.
+#: Errors which mean that the file system or the type of file does not support an attribute. containerd ignores these
+#: too.
 _UNSUPPORTED = (errno.ENOTSUP, errno.EPERM)
 
 
 def is_kept(name: str) -> bool:
-    """Returns whether to preserve an attribute. Those specific to overlayfs or a host's security module are dropped."""
+    """Returns whether an extended attribute is preserved when a file is unpacked or copied.
+
+    Attributes that are specific to overlayfs or to a host's security module are dropped.
+    """
     return name.startswith(_KEPT) and not name.startswith("user.overlay.") and "\0" not in name
 
 
@@ -26,6 +30,9 @@ def apply(descriptor: int, attributes: Mapping[str, bytes]) -> None:
 
 
 def kept(path: str) -> dict[str, bytes]:
-    """Returns the attributes that a copy of a file gets, sorted by name. A link is not followed."""
+    """Returns the extended attributes of a file that a copy should keep, sorted by name.
+
+    Symlinks are not followed.
+    """
     names = sorted(filter(is_kept, os.listxattr(path, follow_symlinks=False)))
     return {name: os.getxattr(path, name, follow_symlinks=False) for name in names}

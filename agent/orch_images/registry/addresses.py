@@ -1,4 +1,4 @@
-"""Recognises the addresses that only this node can reach. See decision 45."""
+"""Recognises IP addresses that only this node can reach, such as its loopback. See decision 45."""
 
 import ipaddress
 import socket
@@ -23,7 +23,10 @@ def resolve(host: str, *, numeric_only: bool = False) -> list[str]:
 
 
 def is_node_only(text: str) -> bool:
-    """Returns whether an address is on the loopback, link-local, a metadata service or one of this node's own."""
+    """Returns whether an IP address is local to this node, so that a registry must not direct requests there.
+
+    That covers loopback, link-local and unspecified addresses, cloud metadata services and the node's own addresses.
+    """
     address = ipaddress.ip_address(text)
     if isinstance(address, ipaddress.IPv6Address):
         address = address.ipv4_mapped or address
@@ -33,9 +36,10 @@ def is_node_only(text: str) -> bool:
 
 
 def _is_own(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
-    """Asks the kernel whether it would send from an address to itself. No packet is sent.
+    """Returns whether an IP address is assigned to this node.
 
-    Binding alone proves nothing, because `ip_nonlocal_bind` allows any address.
+    Connects a UDP socket to the address, which sends no packet, and checks whether the kernel uses the same address as
+    the source. Binding alone proves nothing, because `ip_nonlocal_bind` allows any address.
     """
     is_ipv4 = isinstance(address, ipaddress.IPv4Address)
     if not is_ipv4 and not socket.has_dualstack_ipv6():

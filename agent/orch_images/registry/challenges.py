@@ -38,7 +38,7 @@ def parse(headers: Iterable[str]) -> list[Challenge]:
 
 
 def bearer(challenges: Iterable[Challenge]) -> Challenge | None:
-    """Returns the first Bearer challenge that names a token server."""
+    """Returns the first Bearer challenge that names a token server in its `realm`, or None."""
     for challenge in challenges:
         if challenge.scheme == "bearer" and challenge.parameters.get("realm"):
             return challenge

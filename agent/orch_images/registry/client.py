@@ -78,7 +78,7 @@ class RegistryClient:
         self._session.close()
 
     def check(self) -> None:
-        """Checks that the registry itself accepts the credentials.
+        """Checks that the registry accepts the credentials, by requesting `/v2/`. Mirrors are skipped.
 
         Raises:
             RegistryError: the registry is unreachable or denies access.
@@ -173,7 +173,7 @@ class RegistryClient:
         return True
 
     def _begin_upload(self, endpoint: RegistryEndpoint) -> str:
-        """Returns the URL that takes the content."""
+        """Starts a blob upload, and returns the URL to which the blob's content must be sent."""
         url = f"{endpoint.url}/v2/{self._name.repository}/blobs/uploads/"
         response = self._session.request(endpoint, "POST", url, {"Content-Length": "0"}, (HTTPStatus.ACCEPTED,))
         release_response(response)
@@ -213,7 +213,10 @@ class RegistryClient:
     def _with_retries(
         self, attempt: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint] = ()
     ) -> T:
-        """Tries the endpoints in order until one succeeds, and retries while the registry is busy."""
+        """Calls `attempt` with each mirror or registry endpoint in turn, and returns the first successful result.
+
+        While the registry is busy, all endpoints are tried again with backoff.
+        """
         while True:
             try:
                 return self._try_endpoints(attempt, endpoints or self._endpoints)

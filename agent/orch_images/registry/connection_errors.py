@@ -32,7 +32,10 @@ def explain(url: str, error: BaseException) -> str:
 
 
 def _summary(error: BaseException) -> str:
-    """Shortens an error of urllib3, which quotes the system's reason as ``...: [Errno 111] Connection refused``."""
+    """Returns a short, one-line reason for a connection error, such as "Connection refused".
+
+    urllib3 wraps the system's reason as ``...: [Errno 111] Connection refused``, and only the last part is kept.
+    """
     message = str(getattr(error, "reason", None) or error)
     message = message.rpartition(": [Errno")[2].partition("] ")[2] or message
     return " ".join(message.split())[:200]

@@ -15,7 +15,7 @@ __all__ = ["Credentials", "Login", "find", "preferring"]
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The cluster's credentials for one registry."""
+    """Credentials for one registry that come from the cluster or a client, rather than from the node."""
 
     registry: str
     credentials: Credentials
@@ -39,7 +39,7 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
 
 
 def to_login(login: RegistryLogin | None) -> Login | None:
-    """Returns the credentials in a message, or None if it names no registry."""
+    """Converts a `RegistryLogin` protobuf message to a `Login`. Returns None if it names no registry."""
     if login is None or not login.registry:
         return None
     return Login(login.registry, Credentials(login.username, login.password, login.identity_token))

@@ -27,7 +27,7 @@ from orch_images.registry.errors import RegistryUnreachable
 from orch_images.registry.pace import TooSlow, iter_body
 from orch_support.text import is_decimal
 
-#: A download fails after this many consecutive attempts without progress.
+#: The number of consecutive attempts without progress after which a download fails.
 ATTEMPTS = 5
 _PAUSE_FIRST_S = 0.2
 _STALE_S = 24 * 3600.0
@@ -38,7 +38,9 @@ class PullStopped(ImageError):  # noqa: N818
 
 
 class Downloads:
-    """The directory of partial downloads. Several processes may use it concurrently.
+    """Downloads blobs from registries into a directory of partial files, so that downloads can resume.
+
+    Several processes may use the directory concurrently.
 
     Args:
         directory: a directory on the store's file system.
@@ -101,10 +103,10 @@ class Downloads:
 
     @contextlib.contextmanager
     def _opened(self, path: Path) -> Iterator[tuple[BinaryIO, Callable[[], None]]]:
-        """Yields a locked partial file and the function that removes it.
+        """Opens and locks the partial file of a download. Yields the file and a function that deletes it.
 
-        If another pull has that file, a temporary one is used. Waiting would save nothing, because the other pull
-        removes its file, and two images with the same blobs in a different order would wait for each other.
+        If another pull holds the lock, yields a temporary file instead. Waiting would save nothing, because the other
+        pull deletes its file, and two images with the same blobs in a different order would deadlock.
         """
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
             # The other pull may have finished and removed the file between the open and the lock.
@@ -136,7 +138,7 @@ class Downloads:
             try:
                 response, resumes = client.blob(blob, received)
                 try:
-                    if not resumes:  # The registry sends the whole blob.
+                    if not resumes:  # The registry has ignored the Range header and sends the whole blob.
                         progress(-received)
                         hashing = hashlib.sha256()
                         received = 0
@@ -155,7 +157,8 @@ class Downloads:
             except (urllib3.exceptions.HTTPError, ConnectionError, TimeoutError, TooSlow) as error:
                 reason = error
             if received < blob.size_bytes:
-                # A trickle does not count, or a registry could keep the pull alive with a few bytes at a time.
+                # A transfer that was too slow does not count as progress, or a registry could keep the pull alive with
+                # a few bytes at a time.
                 has_progressed = received > before and not isinstance(reason, TooSlow)
                 failures = 0 if has_progressed else failures + 1
                 if failures >= ATTEMPTS:

@@ -33,7 +33,7 @@ class RegistryBusy(RegistryError):
 
 
 class RegistryUnreachable(RegistryError):
-    """Raised when no endpoint answers."""
+    """Raised when neither a registry nor its mirrors can be reached, or a transfer keeps failing or stalls."""
 
 
 class SettingsInvalid(RegistryError):

@@ -22,7 +22,10 @@ class Phase(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """The fields of an `ImageTransfer` message, for worker processes, which do not load protobuf."""
+    """The progress of a pull or push: its phase, its peer and its byte counts.
+
+    Mirrors the `ImageTransfer` message, for worker processes, which do not load protobuf.
+    """
 
     phase: Phase
     peer: str
@@ -35,7 +38,9 @@ OnTransfer = Callable[[Transfer], None]
 
 
 class Meter:
-    """A thread-safe byte counter. It always reports the first and the last count.
+    """Counts the bytes of a pull or push, and reports the progress at a limited rate. Thread-safe.
+
+    The first and the last count are always reported.
 
     Args:
         transfer: the initial state.
@@ -68,7 +73,7 @@ class Meter:
 
 
 class MeteredReader(io.BufferedReader):
-    """Reads an open file and counts the bytes read. Closing it leaves the file open."""
+    """A file reader that reports its progress to a `Meter`. Closing the reader leaves the file open."""
 
     def __init__(self, file: BinaryIO, meter: Meter) -> None:
         file.flush()
@@ -77,7 +82,10 @@ class MeteredReader(io.BufferedReader):
         self._position = 0
 
     def read(self, size: int | None = -1, /) -> bytes:
-        """Reads from the file. The count tracks the file position, so it resets when an upload is retried."""
+        """Reads from the file and updates the meter.
+
+        The meter follows the file position, so its count goes back when a retried upload rewinds the file.
+        """
         data = super().read(size)
         position = self.tell()
         self._meter.add(position - self._position)

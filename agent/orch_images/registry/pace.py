@@ -17,7 +17,7 @@ from orch_images.digests import CHUNK_BYTES
 from orch_images.registry.errors import RegistryBusy
 
 WINDOW_S = 60.0
-#: The minimum per window, which even a 10 kbit/s link exceeds.
+#: The minimum number of bytes that must arrive in each `WINDOW_S`. Even a 10 kbit/s link exceeds it.
 WINDOW_BYTES_MIN = 64 * 1024
 
 
@@ -29,7 +29,7 @@ _SECONDS_DIGITS = 10
 
 
 class TooSlow(OSError):  # noqa: N818
-    """Raised when fewer than `WINDOW_BYTES_MIN` arrive in one window."""
+    """Raised when a download receives fewer than `WINDOW_BYTES_MIN` bytes in `WINDOW_S` seconds."""
 
 
 def iter_body(
@@ -100,7 +100,11 @@ class BusyBackoff:
         self._progress = progress
 
     def wait(self, busy: RegistryBusy) -> bool:
-        """Waits before a retry, honouring Retry-After. Returns False if the limit is exceeded or `stop` is set."""
+        """Sleeps before retrying a request to a busy registry, and returns whether to retry.
+
+        The delay is the registry's Retry-After, or else the next step of the backoff. Returns False if the delay would
+        exceed the total limit, or if `stop` is set.
+        """
         wait_s = busy.retry_after_s or self._next_s
         if wait_s > self._left_s:
             return False

@@ -44,7 +44,7 @@ def proxy_for(url: str, environment: Mapping[str, str]) -> HttpProxy | None:
     exceptions = variable("NO_PROXY").lower().split(",")
     if not value or any(_matches(rule.strip(), host, port) for rule in exceptions):
         return None
-    with suppress(ValueError):  # The parser's message would reveal the password.
+    with suppress(ValueError):  # Replace the parser's error, whose message would reveal the password.
         proxy = parse_url(value if "://" in value else f"http://{value}")
         if proxy.scheme in _DEFAULT_PORTS and proxy.host:
             user, _, password = (proxy.auth or "").partition(":")

@@ -37,7 +37,9 @@ _OpenDownload = tuple[AbstractContextManager[BinaryIO], BinaryIO]
 
 
 def resolve(name: str, settings: Settings | None = None, login: Login | None = None) -> str:
-    """Resolves a name to its current digest reference, so that a deployment can pin it.
+    """Asks the registry which digest an image name currently has, so that a deploy can pin the image.
+
+    Returns the fully qualified `registry/repository@digest`.
 
     Raises:
         InvalidReference: the name is malformed.
@@ -50,9 +52,10 @@ def resolve(name: str, settings: Settings | None = None, login: Login | None = N
 
 
 def describe(name: str, login: Login | None = None, known_digest: str = "") -> tuple[Descriptor, list[ImagePlatform]]:
-    """Returns the manifest or index that a name refers to in its registry, and the platforms that it offers.
+    """Looks up an image in its registry, and returns its manifest's or index's descriptor and its platforms.
 
-    The platform of a single image is in its config. It is left out if that request fails, or for `known_digest`.
+    For a single-platform image, finding the platform takes another request, for the config. The list of platforms is
+    empty if that request fails, or if it is skipped because the digest equals `known_digest`.
 
     Raises:
         ImageError: the name or the manifest is malformed, or a request failed.
@@ -65,14 +68,19 @@ def describe(name: str, login: Login | None = None, known_digest: str = "") -> t
         if isinstance(top, manifests.ImageIndex):
             platforms = top.platforms()
         elif found.digest != known_digest:
-            with suppress(RegistryError):  # blobs often come from another host, which only the workers may reach
+            # Blobs often come from another host, which perhaps only the workers can reach.
+            with suppress(RegistryError):
                 config = read_config(client.document(top.config)).config
                 platforms = [ImagePlatform.single(config.os, config.architecture)]
     return Descriptor(found.digest, len(found.raw), found.media_type), platforms
 
 
 def exposed_ports(name: str, login: Login | None = None) -> tuple[str, ...]:
-    """Returns the ports that an image in a registry exposes, without pulling its layers. Raises like `describe`."""
+    """Returns the ports that an image in a registry exposes, without pulling its layers.
+
+    Raises:
+        ImageError: the name or the manifest is malformed, or a request failed.
+    """
     requested = reference.parse(name)
     with closing(RegistryClient(requested, read_settings(), credentials.preferring(login))) as client:
         found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
@@ -82,11 +90,11 @@ def exposed_ports(name: str, login: Login | None = None) -> tuple[str, ...]:
 
 
 def check_login(login: Login, settings: Settings | None = None) -> None:
-    """Verifies credentials with their registry.
+    """Checks that a registry accepts a login's credentials.
 
     Raises:
         InvalidReference: the registry's name is malformed.
-        RegistryError: the registry rejected them or is unreachable.
+        RegistryError: the registry rejected the credentials or is unreachable.
     """
     name = reference.of_registry(login.registry)
     with closing(RegistryClient(name, settings or read_settings(), credentials.preferring(login))) as client:
@@ -145,7 +153,7 @@ def pull(
 
 @dataclass(frozen=True, slots=True)
 class _Choice:
-    """The image of one platform, with the indexes that were read to find it."""
+    """The image that a pull has selected for its platform, with the indexes that were read to find it."""
 
     manifest: Manifest
     manifest_raw: bytes
@@ -154,7 +162,13 @@ class _Choice:
 
 
 def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _Choice:
-    """Finds the best image for a platform, starting from the top-level manifest or index."""
+    """Fetches the manifest and config of the best image for a platform from a registry.
+
+    `named` is the manifest or index that the requested tag or digest refers to.
+
+    Raises:
+        ArchiveRefused: there is no image for the platform.
+    """
     accepted = accepted_platforms(platform)
     indexes: dict[bytes, manifests.ImageIndex] = {}
 
@@ -180,7 +194,8 @@ def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _C
             return _Choice(manifest, raw, config_raw, tuple(indexes))
         offered.append(config.platform)
     offered += [entry.platform for index in indexes.values() for entry in index.entries if entry.platform]
-    names = ", ".join(dict.fromkeys(str(item) for item in offered if item.os != "unknown"))  # without attestations
+    # Attestations have the OS "unknown".
+    names = ", ".join(dict.fromkeys(str(item) for item in offered if item.os != "unknown"))
     raise ArchiveRefused(
         f"the image is for {names[:200] or 'no platform'}, not for {parse_platform(platform)}; "
         "use another tag or another platform"
@@ -188,12 +203,19 @@ def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _C
 
 
 def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
-    """Returns the reference to pull. Members of a team pull by digest, so they cannot move shared tags."""
+    """Returns the reference under which to pull an image: `name` itself, or its current digest for a team.
+
+    Team members pull by digest so that their pulls cannot move the node's tags, which everyone shares.
+    """
     return resolve(name, login=login) if store.scope.team else name
 
 
 def _names(requested: Reference, named: FetchedManifest) -> tuple[Reference, ...]:
-    """Returns the references to register: the top-level digest, so that a deployment can pin it, and the tag if any."""
+    """Returns the names under which to store a pulled image.
+
+    These are the digest of its top-level manifest or index, so that a deploy can pin it, and the tag if the image was
+    pulled by tag.
+    """
     by_digest = replace(requested, tag=None, digest=named.digest)
     return (by_digest, requested) if requested.digest is None else (by_digest,)
 
@@ -206,7 +228,7 @@ def _is_up_to_date(store: ImageStore, requested: Reference, manifest_raw: bytes)
 
 
 class _LayerPuller:
-    """A puller that downloads missing layers in parallel and unpacks them in order."""
+    """Downloads the missing layers of an image in parallel, and unpacks them into the store in order."""
 
     def __init__(
         self,
@@ -263,7 +285,7 @@ class _LayerPuller:
                     downloads.append(pool.submit(self._enter, layer, meter))
             for position, (layer, diff_id, chain_id) in enumerate(missing):
                 fetching = downloads[position]
-                downloads[position] = None  # This loop closes it now, so `_abandon` must not.
+                downloads[position] = None  # This loop now closes the download, so `_abandon` must not.
                 fetched, file = fetching.result() if fetching is not None else self._enter(layer, meter)
                 with ExitStack() as leaving:
                     leaving.push(fetched.__exit__)
@@ -278,7 +300,10 @@ class _LayerPuller:
                 self._progress(f"{_short(layer)}: Pull complete")
 
     def _enter(self, layer: Descriptor, meter: Meter) -> _OpenDownload:
-        """Downloads a blob and leaves its context open, because another thread may be the one to unpack it."""
+        """Downloads a layer's blob, and returns the download's context manager, still open, and its file.
+
+        The caller must exit the context manager. It is left open because another thread may unpack the blob.
+        """
         fetched = self._downloads.fetched(self._client, layer, meter.add)
         file = fetched.__enter__()
         self._progress(f"{_short(layer)}: Download complete")

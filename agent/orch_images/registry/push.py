@@ -46,7 +46,10 @@ def push(
     on_transfer: OnTransfer | None = None,
     on_pushed: Callable[[Descriptor], None] = lambda _manifest: None,
 ) -> ImageInfo:
-    """Pushes an image, skipping blobs that the registry has. `login` overrides the node's own credentials.
+    """Pushes a stored image to the registry in its name, skipping blobs that the registry already has.
+
+    `login` overrides the node's own credentials. `on_transfer` receives byte counts, and `on_pushed` the descriptor of
+    the pushed manifest.
 
     Raises:
         InvalidReference: the name contains a digest.
@@ -78,10 +81,10 @@ def anyone_may_push(target: Reference) -> bool:
 
 
 def push_target(name: str) -> Reference:
-    """Parses a name to push to.
+    """Parses the name under which an image is to be pushed, which must be a tag and not a digest.
 
     Raises:
-        InvalidReference: it is malformed or contains a digest.
+        InvalidReference: the name is malformed or contains a digest.
     """
     target = reference.parse(name)
     if target.digest or target.tag is None:
@@ -90,7 +93,11 @@ def push_target(name: str) -> Reference:
 
 
 class Pusher:
-    """Uploads images and indexes to the repository of `target`. The arguments and errors are those of `push`."""
+    """Uploads the blobs, manifests and indexes of stored images to the repository of `target`.
+
+    `login` overrides the node's own credentials, and `on_transfer` receives byte counts. The methods raise
+    `RegistryError` if a request fails, and `DigestMismatch` if a layer cannot be reproduced.
+    """
 
     def __init__(
         self,
@@ -124,9 +131,10 @@ class Pusher:
         self._client.close()
 
     def upload(self, config_raw: bytes, original_raw: bytes = b"") -> tuple[bytes, str]:
-        """Uploads an image's missing blobs, and returns its manifest and the manifest's media type.
+        """Uploads the config and layers of an image, unless the registry already has them.
 
-        Call it inside `ImageStore.ingesting`. `original_raw` is the manifest of a pulled image.
+        Returns the image's manifest and its media type, for `put` to upload. `original_raw` is the manifest of a pulled
+        image, which is returned unchanged if all its blobs could be reused. Call this inside `ImageStore.ingesting`.
         """
         # Push the config first, so that connection and permission errors appear before the slow packing of layers.
         config = Descriptor(digests.of_bytes(config_raw), len(config_raw), OCI_CONFIG)
@@ -176,7 +184,10 @@ class Pusher:
         return descriptor
 
     def _from_origin(self, layer: Layer, short: str) -> Descriptor | None:
-        """Mounts or copies a pulled layer from its original repository. Returns None if it is unavailable there."""
+        """Provides a pulled layer to the target repository by mounting or copying its original blob.
+
+        Returns the blob's descriptor, or None if the original repository can no longer supply it.
+        """
         origin = reference.parse(layer.origin)
         assert origin.digest is not None
         descriptor = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
@@ -227,6 +238,6 @@ class Pusher:
 
 
 def _as_manifest(raw: bytes) -> Manifest | None:
-    """Parses an image's original manifest. An image that was created on a node has none."""
+    """Parses an image's original manifest. Returns None if there is none, as for an image built on a node."""
     found = manifests.read(raw, "") if raw else None
     return found if isinstance(found, Manifest) else None

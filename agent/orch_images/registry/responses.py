@@ -61,7 +61,7 @@ def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> Reg
     """Returns the error for a denied request, with advice on how to log in."""
     verb = "write" if pushes else "read"
     log_in = f"orch login {name.registry}"
-    if not name.repository:  # Only the check of a login names no repository.
+    if not name.repository:  # Only a login check has no repository in its reference.
         return RegistryDenied(f"the registry {name.registry} rejected the user name or password; try again")
     if has_credentials:
         return RegistryDenied(

@@ -29,7 +29,7 @@ _TOKEN_BYTES = 1024 * 1024
 
 
 class RegistrySession:
-    """A thread-safe HTTP session that authenticates when challenged and caches its tokens.
+    """A thread-safe HTTP session with a registry, which authenticates when challenged and caches its tokens.
 
     Args:
         name: the image reference that selects the registry and repository.
@@ -65,7 +65,11 @@ class RegistrySession:
         body: bytes | BinaryIO | None = None,
         allow_truncated: bool = False,
     ) -> urllib3.BaseHTTPResponse:
-        """Sends a request, authenticating if challenged. Raises unless the status is in `expected`."""
+        """Sends a request to a registry, authenticating if challenged, and returns the response.
+
+        Raises:
+            RegistryError: the response's status is not in `expected`, or authentication failed.
+        """
 
         def send(to: RegistryEndpoint, address: str, authorization: str) -> tuple[urllib3.BaseHTTPResponse, str]:
             all_headers = {**headers, **_authorization_header(authorization)}
@@ -191,7 +195,10 @@ class RegistrySession:
         return response
 
     def _scopes(self, challenge: Mapping[str, str]) -> list[str]:
-        """Returns the access to ask for. The check of a login names no repository, and needs none."""
+        """Returns the scopes to request from the token server, such as `repository:NAME:pull`.
+
+        A login check names no repository, and requests no scope.
+        """
         actions = "pull,push" if self._pushes else "pull"
         scopes = [f"repository:{self._name.repository}:{actions}"] if self._name.repository else []
         if self.mount_source:

@@ -35,28 +35,31 @@ _HOSTS = {DEFAULT_REGISTRY: "registry-1.docker.io"}
 
 @dataclass(frozen=True, slots=True)
 class RegistryEndpoint:
-    """A URL that serves a registry's images: the registry itself or a mirror."""
+    """A URL that serves a registry's images, either the registry itself or a mirror, with its TLS settings."""
 
     #: The scheme, host and optional path, without a trailing slash.
     url: str
-    #: Whether its certificate is checked.
+    #: Whether the server's certificate is verified.
     verify: bool = True
     #: The path of a CA bundle; empty for the system's.
     ca: str = ""
-    #: The registry name under which its credentials are looked up.
+    #: The registry name under which the endpoint's credentials are looked up.
     registry: str = ""
-    #: Whether it may refer to addresses that only this node can reach.
+    #: Whether the endpoint may redirect or refer to addresses that only this node can reach, such as its loopback.
     allow_local: bool = False
-    #: The URL of the registry or mirror, if `url` is one that it referred to.
+    #: If a registry or mirror referred the client to `url`, the URL of that registry or mirror; otherwise empty.
     referrer: str = ""
 
     @property
     def own_url(self) -> str:
-        """The URL that a user or an administrator chose."""
+        """The URL of the registry or mirror that a user or administrator chose, even after a referral elsewhere."""
         return self.referrer or self.url
 
     def referring_to(self, url: str) -> "RegistryEndpoint":
-        """Returns the endpoint for a token service or another registry that this one names."""
+        """Returns a copy of this endpoint for a token server or another registry to which it refers the client.
+
+        The copy keeps the settings, and records the original URL as its `referrer`.
+        """
         return replace(self, url=url, referrer=self.own_url)
 
 

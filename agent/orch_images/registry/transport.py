@@ -1,8 +1,9 @@
 """HTTP connections to registries: pooling, TLS, proxies and redirects.
 
-Users choose the registry, and the registry chooses further URLs. An address that only this node can reach is therefore
-used only for the registry's own origin, and only after the server there has shown that it is a registry. The transport
-resolves names itself and connects to the address that it has checked. See decision 45.
+This module also prevents server-side request forgery (SSRF), because users choose the registry, and the registry
+chooses further URLs. An address that only this node can reach is used only for the registry's own origin, and only
+after the server there has shown that it is a registry. The transport resolves names itself and connects to the address
+that it has checked. See decision 45.
 """
 
 import base64
@@ -52,7 +53,8 @@ class RegistryTransport:
     def __init__(self, name: Reference) -> None:
         self._name = name
         self._registry = name.registry
-        #: The address that last accepted a connection, by origin. For an origin on this node, a registry answers there.
+        #: The address that last accepted a connection, by origin. If the address is local to this node, the server
+        #: there has proved to be a registry.
         self._reached: dict[tuple[str, str], str] = {}
         self._pools: dict[tuple[bool, str, HttpProxy | None], urllib3.PoolManager] = {}
         self._lock = threading.Lock()
@@ -112,7 +114,8 @@ class RegistryTransport:
         target = parse_url(url)
         origin = _origin(url)
         _, host = origin
-        headers = {**headers, "Host": host}  # The connection is made to an address, and does not know the name.
+        # The connection is made to an IP address, so the host name must be set explicitly.
+        headers = {**headers, "Host": host}
         reached = self._reached.get(origin)
         failure: Exception = self._refusal(url)  # Raised if no address is permitted.
         last_reached_first = sorted(addresses.resolve(target.host or ""), key=lambda address: address != reached)
@@ -137,7 +140,10 @@ class RegistryTransport:
         raise failure
 
     def _is_registry(self, pool: urllib3.HTTPConnectionPool, endpoint: RegistryEndpoint, host: str) -> bool:
-        """Returns whether a server implements the registry API. Nothing else about its answers leaves this method."""
+        """Probes a server on a node-local address, and returns whether it implements the registry API.
+
+        The server may be a private service of the node, so nothing from its responses is returned or put into an error.
+        """
         base = f"{urlsplit(endpoint.own_url).path}/v2/"
         limit_bytes = DEFAULT_ARCHIVE_LIMITS.document_bytes
         try:
@@ -151,13 +157,18 @@ class RegistryTransport:
             with closing(_open(pool, "GET", path, {"Host": host, "Accept": manifests.ACCEPT})) as response:
                 manifests.read(read_body(response, limit_bytes, path), response.headers.get("Content-Type", ""))
         except (exceptions.TimeoutError, exceptions.SSLError):
-            raise  # their messages hold nothing that the server sent
+            raise  # These errors are safe to report, because their messages contain nothing that the server sent.
         except (exceptions.HTTPError, TooSlow, ImageError):
             return False
         return True
 
     def _check_proxied(self, endpoint: RegistryEndpoint, url: str) -> None:
-        """Checks a URL whose host the proxy resolves. Only a verified certificate shows which server answers."""
+        """Raises `RegistryError` if a registry has referred to a URL that is unsafe to request through a proxy.
+
+        The proxy resolves the host, so its address cannot be checked here, and only a verified certificate shows which
+        server answers. The URL must therefore use verified HTTPS, and must not be a literal address that is local to
+        the node. The registry's own origin is exempt, as are registries with `allow_local`.
+        """
         if endpoint.allow_local or is_same_origin(url, endpoint.own_url):
             return
         target = parse_url(url)
@@ -174,7 +185,7 @@ class RegistryTransport:
         )
 
     def _pool_at(self, endpoint: RegistryEndpoint, url: str, address: str) -> urllib3.HTTPConnectionPool:
-        """Returns the connections to one address of a URL's host. TLS still checks the host's name."""
+        """Returns the connection pool for one IP address of a URL's host. TLS still verifies the host's name."""
         target = parse_url(url)
         options = {"server_hostname": (target.host or "").strip("[]")} if target.scheme == "https" else {}
         return self._pools_for(endpoint, None).connection_from_host(address, target.port, target.scheme, options)
@@ -232,7 +243,7 @@ def is_same_origin(url: str, other: str) -> bool:
 
 
 def _origin(url: str) -> tuple[str, str]:
-    parts = parse_url(url)  # the parser that also decides where the request goes
+    parts = parse_url(url)  # Use the same parser that decides where the request goes.
     return parts.scheme or "", (parts.netloc or "").removesuffix(":443" if parts.scheme == "https" else ":80")
 
 

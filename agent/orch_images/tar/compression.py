@@ -74,7 +74,7 @@ class _DecoderReader:
 
 
 class _Guarded:
-    """Converts library-specific errors to `ArchiveRefused` and rejects compression bombs."""
+    """Wraps a decompressor to reject compression bombs, and to convert its errors to `ArchiveRefused`."""
 
     def __init__(self, source: ByteSource, kind: str, compressed: "_Prefixed") -> None:
         self._compressed = compressed
@@ -110,7 +110,7 @@ class _Guarded:
 
 
 class _Prefixed(io.RawIOBase):
-    """A reader that replays the magic bytes before continuing with the source."""
+    """A reader that first returns the bytes consumed to detect the compression, and then the rest of the source."""
 
     def __init__(self, prefix: bytes, source: ByteSource) -> None:
         super().__init__()

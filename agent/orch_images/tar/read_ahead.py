@@ -12,7 +12,10 @@ _POLL_S: Final = 0.05
 
 
 class ReadAhead:
-    """A prefetching reader. It needs exclusive access to the source until its `with` block exits."""
+    """Reads ahead from a stream in a background thread, and serves `read` from the buffered chunks.
+
+    Nothing else may use the source until the `with` block exits.
+    """
 
     def __init__(self, source: ByteSource) -> None:
         self._source = source

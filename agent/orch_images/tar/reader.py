@@ -25,7 +25,8 @@ _GNU_NUMBER_BYTES = 12
 XATTR_PREFIX = "SCHILY.xattr."
 _ACL_KEYS = {"access": "SCHILY.acl.access", "default": "SCHILY.acl.default"}
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
-#: tar fills up its last record, which has 10 KiB by default and a few MiB at most on tapes.
+#: The most padding allowed after the end marker. tar fills up its last record, which has 10 KiB by default and a few
+#: MiB at most on tapes.
 _MAX_PADDING_BYTES = 2 << 20
 #: `docker build` appends a Dockerfile from outside the context under this name, and then sends no end marker.
 _ADDED_DOCKERFILE = re.compile(r"\.dockerfile\.[0-9a-f]{20}")
@@ -46,7 +47,8 @@ _DEVICE_MINOR = slice(337, 345)
 _NAME_PREFIX = slice(345, 500)
 _GNU_MAP = slice(386, 482)
 _GNU_REAL_SIZE = slice(483, 495)
-#: The part of a further block that continues `_GNU_MAP`. The byte after either says whether another block follows.
+#: The part of an extension block that continues the sparse map in `_GNU_MAP`. The byte after each map says whether
+#: another block follows.
 _GNU_MORE_MAP = slice(0, 504)
 
 # The type flags of headers that describe other entries.
@@ -84,7 +86,10 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class TarEntry:
-    """An archive entry. `name` and `target` are unmodified, with surrogate escapes for invalid UTF-8."""
+    """The metadata of one entry in a tar archive.
+
+    `name` and `target` are exactly as archived, with surrogate escapes for invalid UTF-8.
+    """
 
     name: str
     kind: TarEntryKind
@@ -114,15 +119,18 @@ class TarStream:
         has_digest: bool = False,
         strict: bool = False,
     ) -> None:
-        """Reads from `source`, which is already decompressed.
+        """Creates a reader for the tar archive in `source`, which must already be decompressed.
 
-        The archive must have its end marker, and only padding may follow: otherwise entries may have been lost.
-        It may also end with the last byte of a file, in the middle of a block. Many Go programs send that, because
-        they close their writer too late. An interrupted writer leaves whole blocks instead.
+        By default, the archive must have its end marker, followed only by padding, because entries may otherwise have
+        been lost. As an exception, it may end with the last byte of a file, in the middle of a block. Many Go programs
+        send that, because they close their writer too late, whereas an interrupted writer leaves whole blocks.
 
-        With `has_digest`, the caller verifies the content, so the archive may end after any entry, as layers do.
-        With `strict`, there is no exception for Go programs, and times after the year 2262 are kept.
-        `rest` receives, in order, every byte that `read` does not return to the caller.
+        Args:
+            source: the uncompressed archive.
+            limits: the limits on the archive's entries, paths and size.
+            rest: receives, in order, every byte that `read` does not return to the caller.
+            has_digest: whether the caller verifies the content. The archive may then end after any entry, as layers do.
+            strict: whether to make no exception for Go programs, and to keep times after the year 2262.
         """
         self._source = source
         self._limits = limits
@@ -140,7 +148,7 @@ class TarStream:
 
     @property
     def entries(self) -> int:
-        """Entries seen so far."""
+        """The number of entry headers read so far."""
         return self._entries
 
     def __iter__(self) -> Iterator[TarEntry]:
@@ -267,7 +275,10 @@ class TarStream:
         return block
 
     def _drain(self) -> None:
-        """Reads the padding after the end marker, so that it is included in the digest."""
+        """Reads everything after the archive's end marker, so that it is included in the digest.
+
+        Unless the caller verifies a digest, raises `ArchiveRefused` for anything but a normal amount of zero padding.
+        """
         padding_bytes = 0
         while True:
             rest = self._buffer[self._position :]
@@ -294,7 +305,10 @@ class TarStream:
         return body[:size]
 
     def _sparse_entry(self, entry: TarEntry, header: bytes, pax: Mapping[str, bytes]) -> TarEntry:
-        """Reads the map of a sparse file in the old GNU format or in pax format 0.0, 0.1 or 1.0."""
+        """Reads a sparse file's map, and returns its entry with the real size and the stored extents.
+
+        Supports the old GNU format and the pax formats 0.0, 0.1 and 1.0.
+        """
         self._map_bytes = 0
         size = _pax_int(pax, "GNU.sparse.realsize", entry.size, _SIZE_MAX)  # format 1.0
         size = _pax_int(pax, "GNU.sparse.size", size, _SIZE_MAX)  # formats 0.0 and 0.1
@@ -312,7 +326,8 @@ class TarStream:
         else:
             numbers = sparse.parse_pax_map(pax.get(_SPARSE_MAP, b""))
         extents = sparse.checked_extents(numbers, file_bytes=size, stored_bytes=self._content_left)
-        self.count_unpacked(size - self._content_left)  # holes become zeros when a built or imported layer is packed
+        # Holes count towards the limit, because they become zeros when a built or imported layer is packed.
+        self.count_unpacked(size - self._content_left)
         return replace(entry, size=size, extents=extents)
 
     def _map_block(self) -> bytes:
@@ -475,5 +490,5 @@ def _mtime_ns(header: bytes, pax: Mapping[str, bytes], *, exact: bool) -> int:
     if not seconds.is_finite() or seconds.copy_abs() >= 2**63:
         raise _malformed("an entry's time is out of range")
     if not exact and abs(seconds) > _TIME_MAX_S:
-        return 0  # Its nanoseconds do not fit into 64 bits. containerd resets such a time too.
+        return 0  # In nanoseconds, this time does not fit into 64 bits. containerd resets such a time too.
     return int(seconds * 1_000_000_000)

@@ -17,7 +17,7 @@ class Extent:
 
 
 def checked_extents(numbers: Sequence[int], *, file_bytes: int, stored_bytes: int) -> tuple[Extent, ...]:
-    """Turns alternating offsets and sizes into non-empty extents.
+    """Validates a sparse file's map of alternating offsets and sizes, and returns its non-empty extents.
 
     Raises:
         ArchiveRefused: the extents overlap, exceed the file, or do not add up to the stored data.
@@ -36,16 +36,18 @@ def checked_extents(numbers: Sequence[int], *, file_bytes: int, stored_bytes: in
 
 
 def parse_pax_map(text: bytes) -> list[int]:
-    """Parses the comma-separated map of formats 0.0 and 0.1.
+    """Parses a sparse file's map in pax format 0.0 or 0.1 into a list of alternating offsets and sizes.
 
     Raises:
-        ArchiveRefused: the map is malformed.
+        ArchiveRefused: the comma-separated map is malformed.
     """
     return [_decimal(field) for field in text.split(b",")] if text else []
 
 
 def read_inline_map(next_block: Callable[[], bytes]) -> list[int]:
-    """Reads the map of format 1.0, which precedes the data: a count, then one number per line.
+    """Reads a sparse file's map in pax format 1.0, and returns a list of alternating offsets and sizes.
+
+    The map precedes the file's data, and consists of a count followed by one number per line.
 
     Raises:
         ArchiveRefused: the map is malformed.

@@ -1,10 +1,12 @@
 """Walks a directory tree and describes its files as tar entries, for layers, volumes and copies out of a container.
 
-A container can change the tree meanwhile. It may replace a directory with a link to the node's files, or a file with a
-FIFO that blocks whoever opens it. The walk therefore resolves no paths. It looks each name up once in its parent's
-descriptor, with O_PATH and without following a link, and then asks only the new descriptor. It needs no /proc.
+A container can change the tree during the walk. It may replace a directory with a symlink to the node's files, or a
+file with a FIFO that blocks whoever opens it. To avoid these TOCTOU races, the walk resolves no paths. It opens each
+name once, relative to its parent's descriptor, with O_PATH and without following symlinks, and then uses only the new
+descriptor. It needs no /proc.
 
-Each kind of archive has its own rules for attributes, hard links and holes, and opens the files that it reads.
+Each kind of archive has its own rules for attributes, hard links and holes, so the callers apply those rules and open
+the files that they read.
 """
 
 import os
@@ -28,30 +30,34 @@ _KINDS = {
 
 @dataclass(slots=True)
 class TreeFile:
-    """A file of any kind that the walk has reached. Its descriptors are open until the walk continues."""
+    """A file, directory, symlink or special file that `walk` has found, with its status and descriptors.
 
-    #: Its name in the archive.
+    The descriptors stay open only until the walk continues.
+    """
+
+    #: The file's path in the archive.
     name: str
     status: os.stat_result
     #: An O_PATH descriptor of the file.
     handle: int
-    #: A descriptor of its directory, and its name there. The top of the walk has neither.
+    #: A descriptor of the file's parent directory, and the file's name in it. They are -1 and "" for the top of the
+    #: walk.
     parent: int = -1
     leaf: str = ""
     depth: int = 0
 
     @property
     def kind(self) -> TarEntryKind:
-        """The kind of its entry."""
+        """The type of tar entry that represents this file."""
         return _KINDS[stat.S_IFMT(self.status.st_mode)]
 
     @property
     def has_other_names(self) -> bool:
-        """Whether there are hard links to it."""
+        """Whether the file has other hard links. This is never true for a directory."""
         return self.status.st_nlink > 1 and self.kind is not TarEntryKind.DIRECTORY
 
     def entry(self, *, xattrs: dict[str, bytes] | None = None, extents: tuple[Extent, ...] | None = None) -> TarEntry:
-        """Returns its entry, by default without extended attributes and without holes."""
+        """Returns the tar entry that describes this file, by default without extended attributes or holes."""
         status = self.status
         kind = self.kind
         is_file = kind is TarEntryKind.FILE
@@ -79,17 +85,19 @@ class TreeFile:
 def walk(
     top: int, name: str, *, is_sorted: bool, is_live: bool, enters: Callable[[TreeFile], bool] = lambda _directory: True
 ) -> Iterator[TreeFile]:
-    """Yields a file and everything below it, parents first. Sockets are left out, because tar has no entry for them.
+    """Yields the file or directory `top` and everything below it, parents first.
+
+    Sockets are left out, because tar has no entry type for them.
 
     Args:
-        top: a descriptor of the file. The caller closes it.
-        name: its name in the archive. If that is empty, only its content is yielded.
+        top: a descriptor of the file or directory. The caller closes it.
+        name: the name of `top` in the archive. If it is empty, only the directory's content is yielded.
         is_sorted: whether to sort each directory by name, which keeps its listing in memory.
-        is_live: whether a file may vanish after it has been listed. Otherwise that is an error.
-        enters: decides whether a directory's content is wanted.
+        is_live: whether to skip files that vanish after they have been listed. Otherwise that is an error.
+        enters: returns whether to descend into a directory.
 
     Raises:
-        OSError: something cannot be read.
+        OSError: a file or directory cannot be read.
     """
     # One generator for each directory from the top to the current file. A layer can be deeper than Python's stack.
     levels: list[Generator[TreeFile]] = []
@@ -114,7 +122,7 @@ def walk(
 def _children(directory: TreeFile, *, is_sorted: bool, is_live: bool) -> Generator[TreeFile]:
     readable = directory.open_directory()
     try:
-        listing = os.scandir(readable)  # It makes its own copy of the descriptor.
+        listing = os.scandir(readable)  # scandir makes its own copy of the descriptor.
     finally:
         os.close(readable)
     prefix = f"{directory.name}/" if directory.name else ""
@@ -135,12 +143,16 @@ def _children(directory: TreeFile, *, is_sorted: bool, is_live: bool) -> Generat
 
 
 def as_hard_link(entry: TarEntry, first_name: str) -> TarEntry:
-    """Returns the entry for a file whose content the archive already has under another name."""
+    """Turns a file's tar entry into a hard link to `first_name`, under which its content is already archived."""
     return replace(entry, kind=TarEntryKind.HARD_LINK, target=first_name, size=0, extents=())
 
 
 def live_content(descriptor: int, entry: TarEntry, chunk_bytes: int) -> Iterator[bytes]:
-    """Yields exactly as much of a file as its entry has announced, even if it grows or shrinks meanwhile."""
+    """Yields a file's content in chunks, with exactly the size that its tar entry declares.
+
+    If the file has grown since the entry was made, the excess is left out. If it has shrunk, the rest is filled with
+    zeros.
+    """
     for extent in entry.extents:
         end = extent.offset + extent.size
         for offset in range(extent.offset, end, chunk_bytes):
@@ -148,7 +160,7 @@ def live_content(descriptor: int, entry: TarEntry, chunk_bytes: int) -> Iterator
 
 
 def read_padded(descriptor: int, size: int, offset: int) -> bytes:
-    """Reads `size` bytes of a file, with zeros for what lies beyond its end."""
+    """Reads exactly `size` bytes of a file at `offset`, padding with zeros if the file ends earlier."""
     data = b""
     while len(data) < size:
         more = os.pread(descriptor, size - len(data), offset + len(data))

@@ -23,20 +23,21 @@ _FLAGS = {
 
 
 def padding(size_bytes: int) -> bytes:
-    """Returns the zeros that fill the last block of some content."""
+    """Returns the zero bytes that pad content of this size to a whole number of 512-byte tar blocks."""
     return bytes(-size_bytes % BLOCK_BYTES)
 
 
 def encode_header(entry: TarEntry, *, escapes_xattrs: bool = True) -> bytes:
-    """Returns what precedes an entry's content. The data of its extents and `padding` must follow.
+    """Encodes the headers that precede an entry's content in a tar archive, including any sparse map.
 
-    With `escapes_xattrs`, `%` and `=` in the names of attributes are escaped as in GNU tar. Layers have no such rule.
+    The caller must then write the data of the entry's extents, and `padding`. With `escapes_xattrs`, `%` and `=` in the
+    names of extended attributes are escaped as in GNU tar. Image layers do not use that escaping.
     """
     name = os.fsencode(entry.name)
     if entry.kind is TarEntryKind.DIRECTORY:
         name += b"/"
     target = os.fsencode(entry.target)
-    records: dict[str, bytes] = {}  # for what does not fit into a ustar header
+    records: dict[str, bytes] = {}  # pax records, for values that do not fit into a ustar header.
     stored_bytes = sum(extent.size for extent in entry.extents)
     sparse_map = b""
     if stored_bytes < entry.size:
