@@ -1,6 +1,7 @@
-"""IP addresses and subnets as bytes, which avoids the memory cost of the ``ipaddress`` module.
+"""Parses and formats IP addresses and subnets, and derives MAC addresses from IP addresses.
 
-The length of an address, 4 or 16 bytes, determines its family.
+Addresses are kept as packed bytes, which avoids the memory cost of the ``ipaddress`` module. The length of an address,
+4 or 16 bytes, determines its family.
 """
 
 from __future__ import annotations
@@ -17,7 +18,11 @@ from orch_network.errors import InvalidRequest
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """An address family. Sockets, routes and nftables all use the same ``number`` (AF_*, NFPROTO_*)."""
+    """An address family, IPv4 or IPv6.
+
+    ``number`` is both the AF_* constant for sockets and routes, and the NFPROTO_* constant for nftables.
+    ``any_address`` is the packed wildcard address, 0.0.0.0 or ::.
+    """
 
     number: int
     size_bytes: int
@@ -26,7 +31,7 @@ class Family:
 
     @property
     def bits(self) -> int:
-        """The prefix length of a single address."""
+        """The length of an address in bits, which is also the prefix length of a host route: 32 or 128."""
         return 8 * self.size_bytes
 
     @property
@@ -35,14 +40,14 @@ class Family:
         return 20 if self.size_bytes == 4 else 40
 
     def pick(self, ipv4: str, ipv6: str) -> str:
-        """Returns the argument that belongs to this family."""
+        """Returns ``ipv4`` if this family is IPv4, and otherwise ``ipv6``."""
         return ipv4 if self.size_bytes == 4 else ipv6
 
 
 IPV4 = Family(2, 4, "IPv4", bytes(4))
 IPV6 = Family(10, 16, "IPv6", bytes(16))
 _EXAMPLES = {IPV4: "10.0.1.5", IPV6: "fd00:1::5"}
-#: The shortest and the longest prefix length, and an example.
+#: For each family: the shortest and the longest prefix length allowed, and an example for error messages.
 _SUBNETS = {IPV4: (8, 30, "10.0.1.0/24"), IPV6: (16, 126, "fd00:1::/64")}
 
 
@@ -51,12 +56,14 @@ def family_of(address: bytes) -> Family:
     return IPV4 if len(address) == 4 else IPV6
 
 
-# Cached, so that the tables which hold an address share one object.
+# Packed addresses are cached to save memory: all tables that contain an address then share one bytes object.
 _pack = lru_cache(maxsize=16_384)(socket.inet_pton)
 
 
 def parse_address(text: str, description: str, family: Family | None = None) -> bytes:
-    """Packs an address of the given family, or of either family by default.
+    """Parses the text form of an IP address, and returns the address as packed bytes.
+
+    If ``family`` is given, the address must belong to that family. Otherwise both IPv4 and IPv6 are accepted.
 
     Raises:
         InvalidRequest: The address is malformed. The message starts with ``description``.
@@ -71,7 +78,7 @@ def parse_address(text: str, description: str, family: Family | None = None) -> 
 
 
 def pack_addresses(texts: Iterable[str], family: Family) -> Iterator[bytes]:
-    """Packs many addresses that are known to be valid."""
+    """Converts IP addresses from text to packed bytes in bulk. The addresses must already have been validated."""
     return map(_pack, repeat(family.number), texts)
 
 
@@ -82,7 +89,7 @@ def format_address(packed: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Subnet:
-    """A subnet; ``network`` has no host bits."""
+    """An IPv4 or IPv6 subnet. ``network`` is the packed network address, whose host bits are all zero."""
 
     network: bytes
     prefix_length: int
@@ -99,9 +106,11 @@ class Subnet:
 
 
 def parse_subnet(text: str, description: str, family: Family = IPV4) -> Subnet:
-    """Parses a subnet such as 10.0.1.0/24.
+    """Parses a subnet in CIDR notation, such as 10.0.1.0/24.
 
-    The prefix length must be 8 to 30 (IPv6: 16 to 126), and the host bits must be zero.
+    Raises:
+        InvalidRequest: The text is malformed, has host bits set, or has a prefix length outside 8 to 30 (for IPv6, 16
+            to 126). The message starts with ``description``.
     """
     low, high, example = _SUBNETS[family]
     address, _, length_text = text.partition("/")
@@ -118,19 +127,20 @@ def parse_subnet(text: str, description: str, family: Family = IPV4) -> Subnet:
 
 
 def mac_prefix(family: Family) -> bytes:
-    """Returns how the MACs of `mac_of` begin."""
+    """Returns the leading bytes of every MAC address that `mac_of` derives from an IP address of this family."""
     return b"\x02\x42" if family is IPV4 else b"\x06"
 
 
 def mac_of(address: bytes) -> bytes:
-    """Derives a locally administered MAC from an address, so that it never has to be learned.
+    """Derives a locally administered MAC address from an IP address.
 
-    IPv6 addresses are hashed to 40 bits, which is enough to distinguish the nodes of a cluster.
+    Every node can compute the MAC, so it never has to be learned from traffic. IPv6 addresses are hashed to 40 bits,
+    which is enough to distinguish the nodes of a cluster.
     """
     family = family_of(address)
     return mac_prefix(family) + (address if family is IPV4 else blake2b(address, digest_size=5).digest())
 
 
 def short_digest(data: bytes, size_bytes: int) -> str:
-    """Returns a hexadecimal BLAKE2b digest for link names and the comments of rules."""
+    """Returns a BLAKE2b hash of ``size_bytes`` bytes in hexadecimal, for use in link names and nftables comments."""
     return blake2b(data, digest_size=size_bytes).hexdigest()

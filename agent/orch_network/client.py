@@ -1,4 +1,7 @@
-"""A blocking client of the network process, for builds and upgrades. The agent's own client is asynchronous."""
+"""A blocking client for the control socket of the network process.
+
+Image builds and upgrades use this client. The agent has a separate, asynchronous client.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ from orch_network.protocol import Network, Task, to_json
 
 
 class NetworkClient(PacketClient):
-    """A connection to the control socket. Methods raise the error that the process reports, or ConnectionLost."""
+    """A blocking connection to the control socket of the network process.
+
+    Each method raises the `NetworkError` that the process reports, or ConnectionLost if the process cannot be reached.
+    """
 
     process = "the network process"
     connect_advice = "is it running?"
@@ -25,22 +31,22 @@ class NetworkClient(PacketClient):
 
     @staticmethod
     def rebuild_error(error: Mapping[str, Any]) -> NetworkError:
-        """Returns the exception that the network process raised."""
+        """Reconstructs the network process's exception from the ``error`` field of a response."""
         error_type = BY_KIND.get(error.get("kind", ""), NetworkError)
         return error_type(error.get("message", "unknown failure"))
 
     def network_set(self, network: Network) -> None:
-        """Creates or updates a network."""
+        """Creates a network on this node, or updates the network's settings."""
         self.call(protocol.OP_NETWORK_SET, network=to_json(network))
 
     def network_remove(self, network_id: str) -> None:
-        """Removes a network that no task or port uses."""
+        """Removes a network from this node. Raises Conflict while a task or a published port still uses the network."""
         self.call(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     def attach(self, task: Task) -> str:
-        """Attaches a task and returns the path of its namespace."""
+        """Creates a task's network namespace, connects it to the task's networks, and returns its path."""
         return protocol.read_attached(self.call(protocol.OP_ATTACH, task=to_json(task)))
 
     def detach(self, task_id: str) -> None:
-        """Detaches a task."""
+        """Disconnects a task from all its networks and releases its network namespace."""
         self.call(protocol.OP_DETACH, task_id=task_id)

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Duration:
-    """How often an operation ran and how long it took."""
+    """Timing statistics for one kind of operation: the number of runs, their total time and the longest run."""
 
     count: int = 0
     total_s: float = 0.0
     longest_s: float = 0.0
 
     def add(self, seconds: float) -> None:
-        """Records one run."""
+        """Adds one run of the operation, which took this many seconds, to the statistics."""
         self.count += 1
         self.total_s += seconds
         self.longest_s = max(self.longest_s, seconds)
@@ -22,7 +22,11 @@ class Duration:
 
 @dataclass(slots=True)
 class Counters:
-    """Totals since the process started. Labels come from fixed sets, so the dictionaries stay small."""
+    """The metrics of the network process, as totals since the process started.
+
+    Each dictionary maps a label, such as the kind of repair, to a count. The labels come from fixed sets, so the
+    dictionaries stay small.
+    """
 
     attach: Duration = field(default_factory=Duration)
     detach: Duration = field(default_factory=Duration)
@@ -34,17 +38,17 @@ class Counters:
     flows_flushed: int = 0
 
     def repaired(self, kind: str) -> None:
-        """Counts a repair by kind."""
+        """Increments the counter for one kind of repair, which is a correction of drift in the kernel's state."""
         self.repairs[kind] = self.repairs.get(kind, 0) + 1
 
     def dns(self, outcome: str) -> None:
-        """Counts a DNS query by outcome."""
+        """Increments the counter of DNS queries with this outcome, such as "local" or "forwarded"."""
         self.dns_queries[outcome] = self.dns_queries.get(outcome, 0) + 1
 
     def requested(self, op: str) -> None:
-        """Counts a request by operation."""
+        """Increments the counter of control socket requests for this operation."""
         self.requests[op] = self.requests.get(op, 0) + 1
 
     def failed(self, kind: str) -> None:
-        """Counts a failure by kind."""
+        """Increments the counter of failures of this kind."""
         self.failures[kind] = self.failures.get(kind, 0) + 1

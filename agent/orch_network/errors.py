@@ -31,7 +31,10 @@ class Conflict(NetworkError):
 
 
 class NetworkLimitExceeded(NetworkError):
-    """The node has reached a limit, which the message names."""
+    """The request would exceed one of the node's limits, such as the number of networks.
+
+    The message names the limit.
+    """
 
     kind = "limit"
 
@@ -42,7 +45,8 @@ class ConnectionLost(NetworkError):
     kind = "connection_lost"
 
 
-#: The errors that a client reconstructs from a response's ``kind``. Kernel errors arrive as the base class.
+#: The error classes by ``kind``, from which a client reconstructs the exception in a response. Kernel errors are not
+#: listed, and arrive as the base class.
 BY_KIND: dict[str, type[NetworkError]] = {
     failure.kind: failure for failure in (InvalidRequest, UnknownObject, Conflict, NetworkLimitExceeded, ConnectionLost)
 }

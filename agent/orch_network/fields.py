@@ -1,4 +1,7 @@
-"""The types of the fields in requests and in the journal. msgspec enforces them when it reads a value."""
+"""The constrained types of the fields in control socket requests and in the journal of desired state.
+
+msgspec enforces the constraints, such as lengths and patterns, when it reads a value.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +31,18 @@ ProxyVersion = Annotated[int, Meta(ge=0, le=2)]
 
 
 class Value(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A JSON object that may have no other keys than its fields."""
+    """The base class of the protocol's values: an immutable struct that rejects unknown keys when read from JSON."""
 
 
 def read(value: object, kind: type[T], where: str) -> T:
-    """Converts decoded JSON to a type.
+    """Validates decoded JSON, and converts it to the type ``kind``.
 
     Raises:
         InvalidRequest: The value does not fit the type. The message starts with ``where`` and names the field.
     """
     try:
         return msgspec.convert(value, kind)
-    except (msgspec.ValidationError, UnicodeError) as failure:  # JSON can hold half a surrogate pair
+    except (msgspec.ValidationError, UnicodeError) as failure:  # JSON can contain an unpaired surrogate
         raise InvalidRequest(f"{where}: {failure}") from failure
 
 

@@ -12,9 +12,10 @@ ERROR, WARNING, INFO = 3, 4, 6
 
 
 def write_event(priority: int, event: str, **values: object) -> None:
-    """Writes one line of JSON, or drops it if the write fails or would block.
+    """Logs an event as one line of JSON on standard error. The line is dropped if the write fails or would block.
 
-    Lines for the journal start with the syslog priority (``sd-daemon(3)``) and have no timestamp.
+    If standard error goes to the systemd journal, the line starts with the syslog priority (``sd-daemon(3)``) and has
+    no timestamp.
     """
     record = {"event": event} | {key: str(value) for key, value in values.items()}
     with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
-"""The network process: ``python -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]``.
+"""The entry point of the network process: ``python -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]``.
 
-It is single-threaded because it switches namespaces, and it treats its initial namespace as the host. It can be killed
-at any time: the next process recovers from the journal in ROOT/desired and from the kernel.
+The process is single-threaded because it switches network namespaces, and it treats its initial namespace as the host.
+It can be killed at any time: the next process recovers its state from the journal in ROOT/desired and from the kernel.
 """
 
 # pathlib is avoided to save memory.
@@ -51,7 +51,7 @@ _USAGE = "usage: python -m orch_network.netd --root ROOT --node NAME [--resolv-c
 
 @dataclass(frozen=True, slots=True)
 class NetworkOptions:
-    """The command-line options."""
+    """The command-line options of the network process: its state directory, the node's name and resolv.conf's path."""
 
     root: str
     node: str
@@ -59,7 +59,10 @@ class NetworkOptions:
 
 
 def parse_options(arguments: Sequence[str]) -> NetworkOptions:
-    """Parses the command line without a library, because argparse would use more memory than the DNS codec."""
+    """Parses the command line of the network process, or raises InvalidRequest.
+
+    It does not use argparse, which would take more memory than the DNS codec.
+    """
     values = {"--root": "", "--node": "", "--resolv-conf": "/etc/resolv.conf"}
     rest = list(arguments)
     while rest:
@@ -73,10 +76,10 @@ def parse_options(arguments: Sequence[str]) -> NetworkOptions:
 
 
 class Netd:
-    """The network process, which connects the components and runs the event loop."""
+    """The network process. Creating it restores and repairs the node's network, and `run` then serves requests."""
 
     def __init__(self, options: NetworkOptions) -> None:
-        libnftables.load()  # before anything changes, and before the keeper's descriptors arrive
+        libnftables.load()  # before any change to the host, and while low descriptor numbers are still free
         self._options = options
         self._counters = Counters()
         self.loop = Loop(self._on_error)
@@ -96,7 +99,7 @@ class Netd:
         )
         listener = self._listener(inherited_fds)
         restore(self.controller, inherited_fds)
-        for name, fd in inherited_fds.items():  # no task has adopted these
+        for name, fd in inherited_fds.items():  # close the inherited sockets that no task has adopted
             os.close(fd)
             self._keeper.drop(name)
         self._prepare_node()
@@ -108,7 +111,10 @@ class Netd:
         self.controller.refill_pool()
 
     def _prepare_node(self) -> None:
-        """Sets up a new node before the first reconciliation, so that the setup does not count as a repair."""
+        """Sets up the host's firewall tables and sysctls if the node has no networks yet.
+
+        This runs before the first reconciliation, so that the initial setup is not logged and counted as a repair.
+        """
         if not self.controller.routers:
             self.controller.node.repair_table()
             self.controller.node.repair_uplinks(())
@@ -125,7 +131,10 @@ class Netd:
         return listener
 
     def run(self) -> None:
-        """Serves requests until the process is stopped."""
+        """Runs the event loop until a signal, a shutdown request or the container shim's exit stops it.
+
+        If the shutdown request asked for it, all of orch's network configuration is then removed from the node.
+        """
         # Python resumes an interrupted epoll call, so a signal must also wake the loop.
         wake_read, wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
@@ -139,7 +148,7 @@ class Netd:
         gc.freeze()
         self.loop.run()
         if self.controller.removes_all_on_exit:
-            self._keeper.disable_process(NETWORK_PROCESS)  # a new process would set the node up again
+            self._keeper.disable_process(NETWORK_PROCESS)  # otherwise a restart would recreate everything
             remove_everything(self.controller)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(f"{self._options.root}/network.sock")
@@ -148,7 +157,10 @@ class Netd:
         self.log("network.stopped", removed=self.controller.removes_all_on_exit)
 
     def _on_keeper_gone(self, _events: int) -> None:
-        """Exits because the keeper has died. The next keeper starts a new network process."""
+        """Stops the network process because the container shim (keeper) has died.
+
+        The next shim starts a new network process.
+        """
         self.log("network.keeper_lost", WARNING)
         self.loop.stop()
 
@@ -173,7 +185,13 @@ class Netd:
 
 
 def take_locks(root: str) -> tuple[int, socket.socket]:
-    """Locks the root directory and the network namespace against other network processes."""
+    """Takes the locks that allow only one network process per root directory and per network namespace.
+
+    Returns the descriptor of the lock file and a bound socket. The locks last while these stay open.
+
+    Raises:
+        Conflict: Another network process has one of the locks.
+    """
     directory = os.open(f"{root}/netd.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -204,7 +222,7 @@ def _error_location(failure: Exception) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the process and returns its exit code."""
+    """Runs the network process, and returns its exit code: 0, 2 for invalid input, or 1 for another failure."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

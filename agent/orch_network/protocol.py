@@ -1,7 +1,8 @@
-"""The operations and values of the control socket. `orch_kernel.packets.wire` describes its packets.
+"""The protocol of the network process's control socket: the names of the operations, and the values that they carry.
 
-Responses arrive in request order. Every operation is idempotent, so a client can retry after a lost connection. Field
-names that end in 6 hold IPv6 addresses, and an empty string means no address.
+`orch_kernel.packets.wire` describes the packet format. Responses arrive in request order. Every operation is
+idempotent, so a client can retry after a lost connection. Fields whose names end in 6 contain IPv6 addresses, and an
+empty string means no address.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ OP_PORTS_KEEP = "ports_keep"
 OP_PORT_PATCH = "port_patch"
 OP_PORT_REMOVE = "port_remove"
 OP_PORTS_TRY = "ports_try"
-#: The field of its response with the process that uses each port. Agents of other versions read it by this name.
+#: The field of the ``ports_try`` response that names the process using each port. Keep this value, because agents of
+#: other versions read the field by this name.
 PORTS_USED_BY = "holders"
 OP_TARGETS_SET = "route_targets_set"
 OP_TARGETS_KEEP = "route_targets_keep"
@@ -57,20 +59,21 @@ T = TypeVar("T")
 
 
 class ForwardingMode(StrEnum):
-    """Whose packets the host forwards."""
+    """The operator's choice of which packets the host may forward: only orch's own, or all."""
 
-    #: `OWN` if orch has turned forwarding on, and otherwise `ALL`.
+    #: Behaves as `OWN` if it was orch that turned IP forwarding on, and otherwise as `ALL`.
     AUTO = "auto"
-    #: Only those from and to orch's links.
+    #: The host forwards only packets from and to orch's links.
     OWN = "own"
-    #: Whatever the host's firewall allows.
+    #: The host forwards whatever its firewall allows.
     ALL = "all"
 
 
 class DirectSettings(Value, frozen=True):
-    """The driver (``kind``), host interface and mode of a direct network.
+    """The settings of a direct network, which attaches tasks to the LAN of a host interface.
 
-    ``parent`` can name a VLAN, as in ``eth0.10``.
+    ``kind`` is the driver, macvlan or ipvlan, and ``mode`` is that driver's mode. ``parent`` is the host interface, and
+    can name a VLAN, as in ``eth0.10``.
     """
 
     kind: Text
@@ -82,10 +85,11 @@ class Network(Value, frozen=True):
     """The desired state of a network on this node.
 
     A network has IPv4 (``subnet``, ``gateway``), IPv6 (``subnet6``, ``gateway6``) or both. The gateway is the router's
-    address, and ``mtu`` is in bytes. ``direct`` is set for a macvlan or ipvlan network.
+    address, and ``mtu`` is in bytes. Tasks cannot open connections out of an ``internal`` network. ``direct`` is set
+    for a macvlan or ipvlan network.
 
-    A network spans nodes unless ``vni`` is 0. Other nodes send its traffic to ``underlay`` on UDP port ``vxlan_port``,
-    or only to the next higher port if it is ``encrypted``.
+    A network spans nodes unless ``vni`` is 0. Other nodes send its traffic to this node's address ``underlay``, on UDP
+    port ``vxlan_port``. If the network is ``encrypted``, they use WireGuard on the next higher port instead.
     """
 
     id: Id
@@ -123,25 +127,31 @@ class TaskAddress(Value, frozen=True):
 
 
 class Task(Value, frozen=True):
-    """The desired state of a task. Its interfaces are eth0, eth1 and so on, in the order of ``networks``.
+    """The desired network configuration of a task on this node.
 
-    ``default_network`` carries the default route, and is empty if the task has no networks. Queries for external names
-    go to ``resolvers`` from inside the task's namespace, or by default to the node's name servers.
+    The task's interfaces are eth0, eth1 and so on, in the order of ``networks``. ``default_network`` carries the
+    default route, and is empty if the task has no networks. DNS queries for external names go to ``resolvers`` from
+    inside the task's namespace, or by default to the node's name servers.
     """
 
     task_id: Id
     networks: Annotated[tuple[TaskAddress, ...], Meta(max_length=limits.MAX_NETWORKS_PER_TASK)]
     default_network: IdOrEmpty = ""
     resolvers: Annotated[tuple[Text, ...], Meta(max_length=limits.DNS_MAX_SERVERS)] = ()
-    #: Services of this stack win when several services share a name.
+    #: The ID of the task's stack. When several services share a DNS name, the services of this stack take precedence.
     stack_id: IdOrEmpty = ""
-    #: Whether the task may leave the node only from ports on which nobody else expects clients. A task that sends from
-    #: such a port would get a client's next packets as replies. A change applies only to new links.
+    #: Whether the task's traffic may leave the node only from high source ports, on which nobody else expects clients.
+    #: This is set for the tasks of teams. A task that sent from a server's port would receive a client's next packets
+    #: as replies. A change applies only to new links.
     confined: bool = False
 
 
 class Endpoint(Value, frozen=True):
-    """A task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
+    """One task of a service, on any node, with the addresses and names that DNS and load balancing need.
+
+    ``slot`` is the replica's number, or 0 if it has none. ``aliases`` are the task's own DNS names, such as its
+    hostname.
+    """
 
     task_id: Id
     slot: Annotated[int, Meta(ge=0, le=1 << 31)]
@@ -151,7 +161,7 @@ class Endpoint(Value, frozen=True):
 
 
 class Remote(Value, frozen=True):
-    """The IPv4 or IPv6 address of a remote task, and the underlay address of its node."""
+    """The location of a task on another node: one of the task's addresses, and the underlay address of its node."""
 
     address: Text
     node: Text
@@ -159,7 +169,10 @@ class Remote(Value, frozen=True):
 
 
 class NamedPort(Value, frozen=True):
-    """A named port, such as ``http`` in ``_http._tcp.web``. RFC 2782 calls this name the service."""
+    """A port of a service that has a name for SRV lookups, such as ``http`` in ``_http._tcp.web``.
+
+    RFC 2782 calls this name the service.
+    """
 
     name: Text
     protocol: Text
@@ -167,10 +180,11 @@ class NamedPort(Value, frozen=True):
 
 
 class Service(Value, frozen=True):
-    """A service on a network. Without a VIP, its name resolves to all endpoints (dnsrr).
+    """The desired state of a service on one network: its DNS names, its VIP and its tasks.
 
-    ``endpoints`` are the tasks that may receive traffic. ``remotes`` are all tasks on other nodes, including those that
-    are starting or stopping. The addresses in ``avoided`` get no new VIP connections while other endpoints exist.
+    Without a VIP, the service's name resolves to all its endpoints (dnsrr). ``endpoints`` are the tasks that may
+    receive traffic. ``remotes`` are all tasks on other nodes, including tasks that are starting or stopping. The
+    addresses in ``avoided`` get no new connections through the VIP while other endpoints exist.
     """
 
     id: Id
@@ -179,26 +193,32 @@ class Service(Value, frozen=True):
     vip: Text = ""
     endpoints: Annotated[tuple[Endpoint, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
     remotes: Annotated[tuple[Remote, ...], Meta(max_length=2 * limits.MAX_ENDPOINTS)] = ()
-    #: Whether any node may forward connections to its tasks. The network then reaches all peers.
+    #: Whether any node may forward connections to the service's tasks, for the routing mesh or for routes. The overlay
+    #: must then reach all other nodes.
     meshed: bool = False
     vip6: Text = ""
     ports: Annotated[tuple[NamedPort, ...], Meta(max_length=limits.MAX_PORTS)] = ()
     avoided: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
     stack_id: IdOrEmpty = ""
-    #: Whether the network is only shared with the service's stack, which limits its names (see `dns.zone`).
+    #: Whether the network is merely shared with the service's stack. This limits the DNS names by which other stacks
+    #: resolve the service (see `dns.zone`).
     guest: bool = False
-    #: Tasks that are not healthy yet. Only their own names resolve.
+    #: The tasks that are not healthy yet. Only their own names, such as a slot's name or a hostname, resolve to them.
     starting: Annotated[tuple[Endpoint, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
-    #: Set by the agent with every change, so that it can tell later whether the service is up to date.
+    #: A number that the agent sets with every change, so that it can tell later whether this copy is up to date.
     version: Version = 0
 
     @property
     def task_ids(self) -> set[str]:
-        """The IDs of all tasks."""
+        """The IDs of all the service's tasks on this network, whether healthy, starting or remote."""
         return {task.task_id for tasks in (self.endpoints, self.starting, self.remotes) for task in tasks}
 
     def patched(self, patch: Service, removed: Collection[str]) -> Service:
-        """Returns ``patch`` with this service's other tasks added, except for those in ``removed``."""
+        """Applies an incremental update to this service, and returns the updated service.
+
+        The result has the settings and the tasks of ``patch``. It also keeps this service's other tasks, except for the
+        task IDs in ``removed``.
+        """
         gone = patch.task_ids.union(removed)
         endpoints = [task for task in self.endpoints if task.task_id not in gone]
         starting = [task for task in self.starting if task.task_id not in gone]
@@ -217,9 +237,10 @@ class Service(Value, frozen=True):
 
     @property
     def backends(self) -> tuple[Endpoint, ...]:
-        """The tasks that the service's name leads to.
+        """The tasks that receive the traffic for the service's name, which are normally its healthy endpoints.
 
-        Until a task is healthy, those are the ones that have this name as their hostname: their peers know no other.
+        While no task is healthy, they are the starting tasks whose hostname is the service's name or one of its
+        aliases. The peers of such a task know no other name by which to reach it.
         """
         if self.endpoints:
             return self.endpoints
@@ -228,8 +249,12 @@ class Service(Value, frozen=True):
 
 
 def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
-    """Returns the items that were removed and those that were added. Objects that are in both cost very little."""
-    # A patched service shares most of its tasks with the previous version. Identity finds those without hashing them.
+    """Compares two sequences, and returns (the items only in ``old``, the items only in ``new``).
+
+    The comparison is fast for items that are the same object in both sequences.
+    """
+    # A patched service shares most of its task objects with the service that it replaces. Comparing by identity finds
+    # these tasks without hashing them.
     before = dict(zip(map(id, old), old, strict=True))
     after = dict(zip(map(id, new), new, strict=True))
     removed = dict.fromkeys(before[key] for key in before.keys() - after.keys())
@@ -239,7 +264,7 @@ def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
 
 
 class Peer(Value, frozen=True):
-    """The underlay address of another node, and its public key in hexadecimal, if it has one."""
+    """Another node: its underlay address, and its WireGuard public key in hexadecimal, or "" if it has none."""
 
     node: Text
     key: Text = ""
@@ -251,18 +276,19 @@ def checksum(items: Iterable[object]) -> int:
 
 
 class PortTarget(Value, frozen=True):
-    """An endpoint of a published port that listens on a port of its own."""
+    """Overrides the target port of a published port for one endpoint, whose task listens on a different port."""
 
     address: Text
     port: PortNumber
 
 
 class PublishedPort(Value, frozen=True):
-    """A host port that is forwarded to a service.
+    """A host port that is forwarded to the tasks of a service.
 
     An empty ``host_ip`` means all host addresses, and "0.0.0.0" or "::" means all addresses of that family.
-    ``endpoints`` holds the task addresses of both families. If ``proxy_protocol`` is 1 or 2, the proxy accepts the
-    connections and sends the client's address in a header of that version.
+    ``endpoints`` has the task addresses of both families. The tasks listen on the port ``target``, except for those
+    listed in ``other_targets``. If ``proxy_protocol`` is 1 or 2, the port proxy accepts the connections and sends the
+    client's address in a PROXY protocol header of that version.
     """
 
     protocol: Text
@@ -277,14 +303,15 @@ class PublishedPort(Value, frozen=True):
 
     @property
     def key(self) -> tuple[str, str, int]:
-        """The port's identity: (host_ip, protocol, published)."""
+        """The tuple (host_ip, protocol, published), which identifies the published port on a node."""
         return (self.host_ip, self.protocol, self.published)
 
 
 class RouteTarget(Value, frozen=True):
-    """A port of a task to which HAProxy sends requests.
+    """A port of a task to which HAProxy sends the requests of a route.
 
-    ``network_id`` and ``address`` locate the task. They may be empty if the target is already known.
+    ``network_id`` and ``address`` say where the task is. They may be empty if the network process already knows the
+    target.
     """
 
     task_id: Id
@@ -294,15 +321,15 @@ class RouteTarget(Value, frozen=True):
 
     @property
     def key(self) -> tuple[str, int]:
-        """The target's identity: (task_id, port)."""
+        """The tuple (task_id, port), which identifies the target among the route targets of a service."""
         return (self.task_id, self.port)
 
 
 def to_json(value: object) -> Any:
-    """Converts protocol values to the dictionaries and tuples that a request holds."""
+    """Converts a protocol value, such as a `Network` or a `Task`, to built-in types that can be encoded as JSON."""
     return msgspec.to_builtins(value)
 
 
 def read_attached(response: Mapping[str, object]) -> str:
-    """Returns the namespace path from an ``attach`` response."""
+    """Returns the path of the task's network namespace from the response to an ``attach`` request."""
     return read(response.get("netns"), str, "attached: netns")

@@ -1,7 +1,8 @@
-"""Stores the desired state in a journal, so that every change costs a single write.
+"""Stores the desired network state in an append-only journal, so that every change costs a single write.
 
-Each line holds ``KIND+KEY``, a tab and the object as JSON. A line with only the key deletes the object, and the last
-line for a key wins. A line with two tabs is an amendment, which adds to the lines before it.
+Each line has ``KIND+KEY``, a tab and the object as JSON. A line with only the key deletes the object, and the last line
+for a key wins. A line with two tabs is an amendment: an incremental change to the object in the earlier lines with that
+key.
 
 The journal is on a tmpfs and is never synced, because namespaces and kernel tables do not survive a reboot either. All
 complete lines survive ``kill -9``.
@@ -28,7 +29,7 @@ _MAX_JOURNAL_BYTES = 64 << 20
 
 
 class _Line(NamedTuple):
-    """The place of a line in the journal, including its newline."""
+    """The byte offset and the length of one line in the journal file. The length includes the newline."""
 
     offset: int
     length: int
@@ -45,7 +46,9 @@ def _write_all(fd: int, data: bytes) -> None:
 
 
 class DesiredStateStore:
-    """A store of objects by kind and key. A key consists of IDs joined by ``+``, which IDs cannot contain.
+    """A key-value store for the desired network state, kept in an append-only journal file.
+
+    Objects are identified by a kind and a key. A key consists of IDs joined by ``+``, which IDs cannot contain.
 
     Args:
         directory: The directory of the journal.
@@ -56,7 +59,7 @@ class DesiredStateStore:
         self._directory = directory
         self._path = f"{directory}/journal"
         self._on_bad_line = on_bad_line
-        #: Each object's line, followed by its amendments.
+        #: For each ``KIND+KEY``, the position of the object's line in the file, followed by those of its amendments.
         self._lines: dict[str, list[_Line]] = {}
         self._live_bytes = 0
         os.makedirs(directory, mode=0o700, exist_ok=True)
@@ -85,11 +88,15 @@ class DesiredStateStore:
             self._live_bytes += len(line)
 
     def save(self, kind: str, key: str, value: object) -> None:
-        """Adds or replaces an object, which must be a Struct or a JSON value."""
+        """Adds or replaces an object by appending it to the journal. The value must be a Struct or a JSON value."""
         self._append(f"{kind}+{key}", b"\t" + msgspec.json.encode(value))
 
     def amend(self, kind: str, key: str, change: object, whole: object) -> None:
-        """Records a change of a large object. Once the changes outweigh the object, it is saved as a ``whole``."""
+        """Appends an incremental ``change`` of a large object to the journal, instead of the whole object.
+
+        If the object is not stored yet, or its amendments have grown as large as the object itself, the complete new
+        value ``whole`` is saved instead.
+        """
         lines = self._lines.get(f"{kind}+{key}")
         if lines and _size_of(lines) < 2 * lines[0].length:
             self._append(f"{kind}+{key}", b"\t\t" + msgspec.json.encode(change))
@@ -97,7 +104,7 @@ class DesiredStateStore:
             self.save(kind, key, whole)
 
     def remove(self, kind: str, key: str) -> None:
-        """Removes an object if it exists."""
+        """Removes an object from the store, if it exists, by appending a deletion to the journal."""
         name = f"{kind}+{key}"
         if name in self._lines:
             self._append(name, b"")
@@ -106,13 +113,13 @@ class DesiredStateStore:
         line = name.encode() + text + b"\n"
         if self._is_torn:
             os.ftruncate(self._fd, self._size)
-        self._is_torn = True  # a full file system may take only a part of the line
+        self._is_torn = True  # stays set if the write fails, as a full file system may take only part of the line
         _write_all(self._fd, line)
         self._is_torn = False
         self._index_line(line, self._size)
         self._size += len(line)
         if self._size > _MAX_JOURNAL_BYTES:
-            with contextlib.suppress(OSError):  # the object has already been written
+            with contextlib.suppress(OSError):  # the change is already saved, so a failed compaction is harmless
                 self.compact()
 
     def names(self) -> list[str]:
@@ -120,7 +127,10 @@ class DesiredStateStore:
         return sorted(self._lines)
 
     def load(self, kind: str, read: Callable[[object], T]) -> Iterator[T]:
-        """Yields all objects of a kind, each followed by its amendments. Unreadable lines are reported and skipped."""
+        """Yields the stored objects of one kind, each followed by its amendments, after converting them with ``read``.
+
+        An unreadable line is reported to ``on_bad_line``, and is skipped together with that object's later amendments.
+        """
         data = self._read()
         for name in self.names():
             if not name.startswith(f"{kind}+"):
@@ -131,11 +141,14 @@ class DesiredStateStore:
                     value = read(msgspec.json.decode(text))
                 except (ValueError, msgspec.DecodeError, InvalidRequest) as failure:
                     self._on_bad_line(f"{name} in {self._path}", failure)
-                    break  # later amendments build on this line
+                    break  # skip the later amendments too, because they build on this line
                 yield value
 
     def compact(self) -> None:
-        """Rewrites the journal if most of it is obsolete. This is best done between requests."""
+        """Rewrites the journal without its obsolete lines, if they make up most of the file.
+
+        This takes time, so it is best done between requests.
+        """
         if self._size < _MIN_COMPACTION_BYTES + 2 * self._live_bytes:
             return
         data = self._read()
@@ -161,7 +174,7 @@ class DesiredStateStore:
                 offset += length
 
     def close(self) -> None:
-        """Closes the file."""
+        """Closes the journal file."""
         os.close(self._fd)
 
     def clear(self) -> None:

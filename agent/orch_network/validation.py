@@ -1,7 +1,7 @@
-"""The rules for the values of `protocol` that their types do not express: addresses, names and related fields.
+"""Validates the values of `protocol` beyond what their types express: addresses, names and related fields.
 
-They are not part of the classes, because the agent also builds those, and learns of a bad value from a refused request.
-Every function raises InvalidRequest with a message that starts with ``where``.
+The checks are not part of the classes, because the agent also constructs these values, and should find out about a bad
+value from a refused request. Every function raises InvalidRequest with a message that starts with ``where``.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _check_aliases(aliases: Iterable[str], where: str) -> None:
 
 
 def check_addresses(addresses: Iterable[str], where: str) -> None:
-    """Checks a list of addresses of either family."""
+    """Raises InvalidRequest unless every string is a valid IPv4 or IPv6 address."""
     for index, address in enumerate(addresses):
         parse_address(address, f"{where}[{index}]")
 
@@ -56,7 +56,7 @@ def _check_direct_settings(settings: DirectSettings, where: str) -> None:
 
 
 def check_network(network: Network, where: str) -> None:
-    """Checks a network."""
+    """Raises InvalidRequest unless a network's name, subnets, gateways, MTU, underlay and driver settings are valid."""
     _check_name(network.name, f"{where}: name")
     if network.direct is not None:
         _check_direct_settings(network.direct, f"{where}: direct")
@@ -79,7 +79,7 @@ def check_network(network: Network, where: str) -> None:
 
 
 def _check_address_pair(address: str, address6: str, where: str) -> None:
-    """Checks that at least one address is set and that each is in the right family."""
+    """Raises InvalidRequest unless ``address`` is IPv4, ``address6`` is IPv6, and at least one of the two is set."""
     if address or not address6:
         parse_address(address, f"{where}: address", IPV4)
     if address6:
@@ -87,7 +87,13 @@ def _check_address_pair(address: str, address6: str, where: str) -> None:
 
 
 def checked_task(task: Task, where: str) -> Task:
-    """Checks a task, and returns it with its first network as the default one if it names none."""
+    """Validates a task's networks, addresses and name servers, and returns the task with its default network set.
+
+    If the task names no default network, its first network becomes the default.
+
+    Raises:
+        InvalidRequest: The task is invalid.
+    """
     for index, attachment in enumerate(task.networks):
         _check_address_pair(attachment.address, attachment.address6, f"{where}: networks[{index}]")
     check_addresses(task.resolvers, f"{where}: resolvers")
@@ -109,7 +115,7 @@ def checked_task(task: Task, where: str) -> Task:
 
 
 def check_peer(peer: Peer, where: str) -> None:
-    """Checks a peer."""
+    """Raises InvalidRequest unless a peer node has a valid address, and a well-formed or empty WireGuard key."""
     parse_address(peer.node, f"{where}: node")
     if not _KEY.fullmatch(peer.key):
         raise InvalidRequest(f"{where}: key must be 64 hexadecimal digits")
@@ -122,7 +128,7 @@ def _check_endpoints(endpoints: Iterable[Endpoint], where: str) -> None:
 
 
 def check_service(service: Service, where: str) -> None:
-    """Checks a service."""
+    """Raises InvalidRequest unless all DNS names and IP addresses of a service and its tasks are well formed."""
     _check_name(service.name, f"{where}: name")
     _check_aliases(service.aliases, where)
     _check_endpoints(service.endpoints, f"{where}: endpoints")
@@ -138,7 +144,10 @@ def check_service(service: Service, where: str) -> None:
 
 
 def check_port(port: PublishedPort, where: str) -> None:
-    """Checks a published port."""
+    """Raises InvalidRequest unless a published port has valid addresses and a supported protocol.
+
+    The PROXY protocol is allowed only with TCP.
+    """
     check_addresses(port.endpoints, f"{where}: endpoints")
     check_addresses((target.address for target in port.other_targets), f"{where}: other_targets")
     if port.protocol not in ("tcp", "udp", "sctp"):
@@ -150,25 +159,25 @@ def check_port(port: PublishedPort, where: str) -> None:
 
 
 def check_route_target(target: RouteTarget, where: str) -> None:
-    """Checks a route's target."""
+    """Raises InvalidRequest if a route's target names a network, but has no valid IP address."""
     if target.network_id:
         parse_address(target.address, f"{where}: address")
 
 
 def read_task(value: object) -> Task:
-    """Reads and checks a stored task."""
+    """Converts a task's JSON from the journal to a validated `Task`, or raises InvalidRequest."""
     return checked_task(read(value, Task, "task"), "task")
 
 
 def read_peer(value: object) -> Peer:
-    """Reads and checks a stored peer."""
+    """Converts a peer node's JSON from the journal to a validated `Peer`, or raises InvalidRequest."""
     peer = read(value, Peer, "peer")
     check_peer(peer, "peer")
     return peer
 
 
 def read_port(value: object) -> PublishedPort:
-    """Reads and checks a stored port."""
+    """Converts a published port's JSON from the journal to a validated `PublishedPort`, or raises InvalidRequest."""
     port = read(value, PublishedPort, "port")
     check_port(port, "port")
     return port

@@ -17,7 +17,11 @@ PROXY_VERSION_FILE: Final = "version.json"
 
 
 def installed_version() -> dict[str, int]:
-    """Returns the protocol version and a checksum of the installed path and sources, including `orch_kernel`."""
+    """Returns the version of the installed network code, as {"protocol": number, "code": checksum}.
+
+    The checksum covers the installation path and the sources of this package and of `orch_kernel`, so an upgrade
+    changes it.
+    """
     package = os.path.dirname(__file__)
     checksum = zlib.crc32(os.fsencode(package))
     tree = [*os.walk(package), *os.walk(orch_kernel.__path__[0])]

@@ -19,7 +19,10 @@ from orch_network.protocol import Network
 
 
 class FamilyState:
-    """The IPv4 or IPv6 part of a router.
+    """The part of a network's router that belongs to one address family, IPv4 or IPv6.
+
+    It has the family's subnets, gateway, uplink addresses and load balancer, and keeps the router's nftables table for
+    the family up to date.
 
     ``node_alias`` is the address by which remote tasks know this node. It is empty if the network is local to the node.
     """
@@ -33,7 +36,8 @@ class FamilyState:
         self._uplink = uplink
         self.uplink_address = uplink.router_address(family)
         self.route_address = uplink.route_address(family)
-        #: The desired elements of the map from the ports of `route_address` to tasks.
+        #: The desired elements of the nftables map that leads HAProxy to tasks. Each key is a protocol and a port of
+        #: `route_address`, and each value is a task's address and port.
         self.route_elements: dict[bytes, bytes] = {}
         self.next_hop = uplink.node_address(family)
         self.balancer = LoadBalancer(family)
@@ -43,25 +47,26 @@ class FamilyState:
         self._isolated = network.isolated
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
-        #: Whether UDP flows may have missed a change of any port, because of a restart or a repair.
+        #: Whether the next flush must check the UDP flows of all published ports. After a restart or a repair, it is
+        #: not known which ports have changed.
         self._doubts_all_ports = False
 
     def update(self, network: Network) -> None:
-        """Applies the network's added subnets and overlay port."""
+        """Records the network's current extra subnets and VXLAN port, without changing anything in the kernel."""
         self._vxlan_port = network.vxlan_port
         if self.family is IPV4:
             self.extra_subnets = tuple(parse_subnet(text, "subnet") for text in network.extra_subnets)
 
     @property
     def subnets(self) -> tuple[Subnet, ...]:
-        """All subnets of this family."""
+        """The network's subnets in this family: the original subnet, followed by any that were added later."""
         return (self.subnet, *self.extra_subnets)
 
     def __contains__(self, address: bytes) -> bool:
         return address in self.subnet or any(address in subnet for subnet in self.extra_subnets)
 
     def ruleset(self) -> Ruleset:
-        """Returns the router's static rules."""
+        """Returns the desired nftables chains, rules and sets of the router for this family, without set elements."""
         settings = RouterSettings(
             self.subnets,
             self.gateway,
@@ -75,21 +80,27 @@ class FamilyState:
         return router_ruleset(settings)
 
     def open(self, nftables: Nftables) -> None:
-        """Connects to nftables in the router's namespace."""
+        """Binds this object to the router's nftables socket, through which it later reads and changes its table."""
         self._nftables = nftables.for_family(self.family)
 
     def install(self) -> None:
-        """Creates the table of a new router."""
+        """Creates the nftables table for this family in a newly created router namespace."""
         install(self._nftables, self.ruleset())
 
     def learn(self) -> None:
-        """Reads the slot assignments from the kernel, so that a restart does not move any flow."""
+        """Reads from the kernel which backend has each load balancer slot, after the network process has restarted.
+
+        The load balancer keeps these assignments, so that the restart does not move any flow to another backend.
+        """
         for set_name in (ROUTER_BACKENDS, ROUTER_PUBLISHED):
             self.balancer.learn(self._nftables.elements(limits.TABLE, set_name))
         self._doubts_all_ports = True
 
     def change(self, changes: Changes) -> None:
-        """Applies load balancer changes in one atomic batch."""
+        """Applies changes to the elements of the router's nftables sets and maps in one atomic batch.
+
+        If the kernel rejects the batch, the whole table is repaired instead.
+        """
         batch = self._nftables.batch(self._description)
         for set_name, (before, after) in changes.items():
             change_elements(batch, set_name, before, after)
@@ -100,7 +111,11 @@ class FamilyState:
             self.repair_table()
 
     def change_routes(self, removed: Collection[bytes], added: Mapping[bytes, bytes]) -> None:
-        """Removes some of `route_elements` and then adds others, in one atomic batch."""
+        """Updates the nftables map that leads HAProxy's connections to tasks, in one atomic batch.
+
+        The keys in ``removed`` are deleted from `route_elements` first, and then the elements in ``added`` are
+        inserted.
+        """
         before = {}
         for key in (*removed, *added):
             if key in self.route_elements:
@@ -110,7 +125,10 @@ class FamilyState:
             self.change({ROUTER_ROUTES: (before, added)})
 
     def repair_table(self) -> list[tuple[str, str]]:
-        """Repairs rules and set elements. Returns the repairs as (kind, detail)."""
+        """Restores the router's nftables rules and set elements for this family to the desired state.
+
+        Returns a (kind, detail) pair for each repair.
+        """
         repairs = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
         elements = repair_elements(
             self._nftables, {**self.balancer.desired_elements(), ROUTER_ROUTES: self.route_elements}
@@ -125,7 +143,13 @@ class FamilyState:
         return {address for address in tracked if address in self}
 
     def flush_stale_flows(self, removed: Collection[bytes], *, spare_unanswered: bool) -> conntrack.FlushResult:
-        """Deletes the conntrack entries of removed backends and released addresses."""
+        """Deletes the router's conntrack entries for flows to removed backends, and for flows of removed tasks.
+
+        Args:
+            removed: Addresses that no task has any more. Addresses of the other family are ignored.
+            spare_unanswered: Whether to keep UDP flows that are still waiting for a reply. The next call checks their
+                backends again.
+        """
         stale = self.balancer.take_stale()
         removed = {address for address in removed if len(address) == self.family.size_bytes}
         if not stale and not removed:
@@ -137,7 +161,10 @@ class FamilyState:
         return flushed
 
     def flush_redirected_flows(self) -> int:
-        """Deletes the UDP flows that no longer lead where their published port does, and returns their number."""
+        """Deletes the router's conntrack entries for UDP flows whose published port was closed or has a new target.
+
+        Returns the number of deleted entries.
+        """
         if not self._doubts_all_ports and not self.balancer.redirected_ports:
             return 0
         ports = None if self._doubts_all_ports else self.balancer.redirected_ports
@@ -154,11 +181,11 @@ class FamilyState:
 
 
 def create_family_states(network: Network, uplink: Uplink) -> tuple[FamilyState, ...]:
-    """Creates the state for each address family of a network."""
+    """Creates a `FamilyState` for each address family in which the network has a subnet."""
     desired = ((IPV4, network.subnet), (IPV6, network.subnet6))
     return tuple(FamilyState(family, network, uplink) for family, subnet in desired if subnet)
 
 
 def find_family_state(family_states: Iterable[FamilyState], address: bytes) -> FamilyState | None:
-    """Returns the state whose subnets contain an address, or None."""
+    """Returns the `FamilyState` whose subnets contain the address, or None if the address is outside the network."""
     return next((state for state in family_states if address in state), None)

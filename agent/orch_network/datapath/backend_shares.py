@@ -11,13 +11,14 @@ B = TypeVar("B", bound=str | bytes)
 
 
 def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLOTS) -> tuple[B | None, ...]:
-    """Returns the new owner of each slot.
+    """Distributes the slots of a load balancer evenly among backends, and returns the backend for each slot.
 
-    Each of n backends gets ``slots // n`` slots or one more. A slot changes owner only if that rule requires it. If
-    there are more backends than slots, the first ones are used. Without backends, all owners are None.
+    Each of n backends gets ``slots // n`` slots or one more. A slot moves to another backend only if that rule requires
+    it. If there are more backends than slots, the first backends are used. Without backends, every slot is None.
 
     Args:
-        previous: The current owners. A slot is free if its owner is None, missing or unknown.
+        previous: The backend that currently has each slot. A slot is free if its entry is None, missing or not in
+            ``backends``.
         backends: The distinct backends.
         slots: The number of slots.
     """
@@ -31,7 +32,8 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
         if owner is not None and owner in slots_by_backend:
             slots_by_backend[owner].append(slot)
             owners[slot] = owner
-    # The backends with the most slots keep the extra ones. The sort is stable, so input order breaks ties.
+    # If the slots do not divide evenly, the backends that already have the most slots get one extra each. The sort is
+    # stable, so input order breaks ties.
     by_slot_count = sorted(serving, key=lambda backend: -len(slots_by_backend[backend]))
     quota = {backend: share + 1 if rank < extra else share for rank, backend in enumerate(by_slot_count)}
     missing: list[B] = []  # a backend appears once for each slot that it lacks
@@ -46,6 +48,9 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
 
 
 def transfer(previous: Sequence[B | None], removed: Sequence[B], new: Sequence[B]) -> tuple[B | None, ...]:
-    """Gives the slots of each removed backend to one new backend, which preserves the balance."""
+    """Reassigns all load balancer slots of ``removed[i]`` to ``new[i]``, and returns the backend for each slot.
+
+    Replacing backends one for one like this keeps the slots evenly distributed.
+    """
     successors = dict(zip(removed, new, strict=True))
     return tuple([successors.get(owner, owner) for owner in previous])  # type: ignore[arg-type]  # None is never a key

@@ -1,7 +1,8 @@
-"""Load balancer state: assigns backends to the slots of a network's VIPs and published ports.
+"""The state of a network's load balancer, which assigns backends to the slots of VIPs and published ports.
 
-A router's rules draw a random slot for each new connection, and a map leads from the slot to a backend. A backend may
-draw itself, so each is also in the hairpin set for as long as any VIP has it.
+Each VIP and each port has a fixed number of slots. The router's nftables rules pick a random slot for each new
+connection, and a map translates the slot to a backend. A task that connects to its own service may be balanced to
+itself and then needs SNAT, so every backend of a VIP is also in the hairpin set.
 
 This module does no I/O. Every update returns the old and new elements of each affected nftables set.
 """
@@ -28,16 +29,16 @@ from orch_network.datapath.rules.sets import (
 from orch_network.protocol import PublishedPort, Service
 
 _SLOT_WORDS = tuple(map(slot_word, range(limits.SLOTS)))
-#: The backend in each slot.
+#: The packed address of the backend in each slot, or None for an unassigned slot.
 Owners = tuple[bytes | None, ...]
 _NO_OWNERS: Owners = (None,) * limits.SLOTS
-#: The elements before and after an update, by the name of the set.
+#: Maps the name of an nftables set to the affected elements before and after an update.
 Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]
 
 
 @dataclass(slots=True)
 class BackendPool:
-    """The backends of a VIP or published port."""
+    """The backends of one VIP or published port: their addresses (``members``), and the backend in each slot."""
 
     owners: Owners
     members: tuple[bytes, ...] = ()
@@ -48,7 +49,11 @@ class BackendPool:
 
 
 class LoadBalancer:
-    """The services, ports and backends of one network in one address family."""
+    """The load balancer of one network in one address family.
+
+    It tracks the services and published ports, assigns their backends to slots, and computes the nftables elements that
+    the router must apply.
+    """
 
     def __init__(self, family: Family = IPV4) -> None:
         self._family = family
@@ -56,16 +61,20 @@ class LoadBalancer:
         self.ports: dict[tuple[str, int], PublishedPort] = {}
         self._vips: dict[bytes, BackendPool] = {}
         self._published: dict[tuple[str, int], BackendPool] = {}
-        #: The owners that the kernel had at a restart, by packed VIP or port.
+        #: The backend in each slot as read from the kernel after a restart, by packed VIP or port.
         self._learned: dict[bytes, list[bytes | None]] = {}
-        #: How many VIPs have each backend.
+        #: For each backend, the number of VIPs that balance to it. The keys are the members of the hairpin set.
         self._hairpin: Counter[bytes] = Counter()
         self._stale_backends: set[bytes] = set()
-        #: UDP ports that were closed or got another target. Their old backends may still be in use elsewhere.
+        #: Published UDP ports that were closed or got another target, and whose flows must be flushed. They are tracked
+        #: by port, because their old backends may still be in use elsewhere.
         self.redirected_ports: set[int] = set()
 
     def learn(self, elements: Mapping[bytes, bytes]) -> None:
-        """Records the slot assignments found in a kernel set, so that a restart does not move any flow."""
+        """Records which backend has each slot, from the elements of an nftables map that was read from the kernel.
+
+        `restore` keeps these assignments, so that a restart of the network process does not move any flow.
+        """
         for key, data in elements.items():
             owners = self._learned.setdefault(key[:-4], [None] * limits.SLOTS)
             slot = read_slot_word(key[-4:])
@@ -73,7 +82,7 @@ class LoadBalancer:
                 owners[slot] = data[: self._family.size_bytes]
 
     def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
-        """Restores services and ports after a restart, keeping the learned slot assignments."""
+        """Loads the services and published ports after a restart, keeping the slot assignments that `learn` found."""
         for service in services:
             self.services[service.id] = service
             self._hairpin.update(self._assign_vip(service))
@@ -83,7 +92,10 @@ class LoadBalancer:
         self._learned.clear()
 
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> Changes:
-        """Updates some services and removes others. The cost does not depend on the remaining services."""
+        """Adds or updates some services, removes others by ID, and returns the changes for the nftables sets.
+
+        The cost does not depend on the number of unchanged services.
+        """
         old_owners: dict[bytes, Owners] = {}
         had_hairpin: dict[bytes, bool] = {}
         for service_id in removed:
@@ -104,7 +116,11 @@ class LoadBalancer:
     def _replace(
         self, old: Service | None, new: Service | None, old_owners: dict[bytes, Owners], had_hairpin: dict[bytes, bool]
     ) -> None:
-        """Replaces a service. Records the state of each VIP and backend before the update first touches it."""
+        """Replaces one service's VIP and backends. ``old`` is None for a new service, and ``new`` for a removed one.
+
+        The first time that an update touches a VIP or a backend, its previous state is saved in ``old_owners`` or
+        ``had_hairpin``, from which the caller computes the changes.
+        """
         old_vip = self._vip(old) if old is not None else b""
         new_vip = self._vip(new) if new is not None else b""
         for vip in filter(None, (old_vip, new_vip)):
@@ -143,7 +159,7 @@ class LoadBalancer:
         return tuple(sorted(set(pack_addresses(addresses, self._family))))
 
     def _assign_vip(self, service: Service) -> tuple[bytes, ...]:
-        """Assigns the slots of a service's VIP, and returns its backends."""
+        """Distributes the slots of a service's VIP among its backends, and returns the backends' addresses."""
         vip = self._vip(service)
         if not vip:
             return ()
@@ -165,7 +181,10 @@ class LoadBalancer:
         return _slot_elements(vip, pool.owners) if pool is not None else {}
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> Changes:
-        """Replaces the network's published ports, keyed by (protocol, published)."""
+        """Replaces all published ports of the network, and returns the changes for the nftables map.
+
+        ``ports`` is keyed by (protocol, published port number).
+        """
         before = self._published_elements()
         for key in self._published.keys() - ports.keys():
             self._drop_port(key)
@@ -175,7 +194,7 @@ class LoadBalancer:
         return {ROUTER_PUBLISHED: (before, self._published_elements())}
 
     def put_port(self, port: PublishedPort) -> Changes:
-        """Adds or replaces a port."""
+        """Adds or replaces one published port, and returns the changes for the nftables map."""
         key = (port.protocol, port.published)
         before = self._port_elements(key)
         self._assign_port(key, port)
@@ -183,7 +202,7 @@ class LoadBalancer:
         return {ROUTER_PUBLISHED: (before, self._port_elements(key))}
 
     def remove_port(self, key: tuple[str, int]) -> Changes:
-        """Removes a port if it exists."""
+        """Removes the published port with this (protocol, number), if any. Returns the changes for the nftables map."""
         before = self._port_elements(key)
         if self.ports.pop(key, None) is not None:
             self._drop_port(key)
@@ -199,7 +218,7 @@ class LoadBalancer:
             self.redirected_ports.add(published)
 
     def leads_to(self, key: tuple[str, int], backend: bytes, target: int) -> bool:
-        """Returns whether a published port forwards to a port of a backend."""
+        """Returns whether the published port ``key`` currently forwards to port ``target`` of ``backend``."""
         current = self._published.get(key)
         return current is not None and current.targets.get(backend) == target
 
@@ -230,7 +249,7 @@ class LoadBalancer:
         return {element: data for key in self._published for element, data in self._port_elements(key).items()}
 
     def desired_elements(self) -> dict[str, dict[bytes, bytes]]:
-        """Returns the desired elements of each set."""
+        """Returns all elements that the load balancer's nftables sets and maps should contain, by set name."""
         backends: dict[bytes, bytes] = {}
         for service in self.services.values():
             backends.update(self._backend_elements(self._vip(service)))
@@ -241,7 +260,10 @@ class LoadBalancer:
         }
 
     def take_stale(self) -> set[bytes]:
-        """Returns the backends that were removed since the last call and are no longer in use."""
+        """Returns and forgets the backends that were removed since the last call, so their flows can be flushed.
+
+        A backend is left out if another VIP or published port still uses it.
+        """
         if not self._stale_backends:
             return set()
         stale = {address for address in self._stale_backends if address not in self._hairpin}
@@ -249,16 +271,20 @@ class LoadBalancer:
         return stale.difference(*(pool.members for pool in self._published.values()))
 
     def requeue_stale(self, backends: set[bytes]) -> None:
-        """Queues backends for the next ``take_stale`` call."""
+        """Puts removed backends back on the list that `take_stale` returns, so that their flush is retried."""
         self._stale_backends |= backends
 
     def oversubscribed_vips(self) -> list[str]:
-        """Returns the VIPs that have more backends than slots."""
+        """Returns the VIPs that have more backends than load balancer slots, so that some backends get no traffic."""
         return [format_address(vip) for vip, pool in self._vips.items() if len(pool.members) > limits.SLOTS]
 
 
 def _next_owners(previous: BackendPool | None, members: tuple[bytes, ...], learned: Sequence[bytes | None]) -> Owners:
-    """Returns the new owner of each slot, with a fast path for the one-for-one swaps of a rolling update."""
+    """Returns the backend for each slot after the backends of a VIP or port have changed to ``members``.
+
+    A new pool starts from ``learned``, the assignments found in the kernel. There is a fast path for the one-for-one
+    swaps of a rolling update.
+    """
     if previous is None:
         return backend_shares.assign(learned, members)
     old, new = set(previous.members[: limits.SLOTS]), set(members[: limits.SLOTS])
@@ -270,7 +296,10 @@ def _next_owners(previous: BackendPool | None, members: tuple[bytes, ...], learn
 def _add_differences(
     prefix: bytes, old: Owners, new: Owners, before: dict[bytes, bytes], after: dict[bytes, bytes]
 ) -> None:
-    """Adds the elements of the slots that change owner to ``before`` and ``after``."""
+    """Records the nftables elements of the slots whose backend differs between ``old`` and ``new``.
+
+    The old elements are added to ``before``, and the new elements to ``after``. Each key starts with ``prefix``.
+    """
     if old is new:
         return
     for slot, (was, now) in enumerate(zip(old, new, strict=True)):

@@ -1,4 +1,7 @@
-"""Connection tracking timeouts. When an entry expires its address translation is lost, and late replies with it."""
+"""Raises the kernel's conntrack timeouts, so that idle flows keep their NAT mapping for long enough.
+
+When a conntrack entry expires, its address translation is lost, and late replies no longer reach the client.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,9 @@ from orch_network.kernel import netns
 
 
 def raise_timeouts() -> list[str]:
-    """Raises the current namespace's timeouts to orch's minimums. Longer timeouts are left alone.
+    """Increases the conntrack timeouts of the current network namespace to orch's minimums.
+
+    Timeouts that are already longer are left alone.
 
     Returns:
         The names of the sysctls that were changed.

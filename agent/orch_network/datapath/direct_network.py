@@ -22,28 +22,31 @@ from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.protocol import DirectSettings, Network
 
-#: Marks the VLAN interfaces that orch created and may therefore remove.
+#: The interface alias that marks the VLAN interfaces which orch has created and may therefore remove.
 _ALIAS = "orch"
 
 
 class ParentInterfaces:
-    """The host interfaces that direct networks use. VLAN interfaces are created on demand and removed when unused."""
+    """Manages the host interfaces that are the parents of macvlan and ipvlan networks.
+
+    VLAN interfaces are created on demand, and removed when no network uses them any more.
+    """
 
     def __init__(self) -> None:
         self._link = NetlinkSocket(NETLINK_ROUTE)
         self._parents: dict[str, str] = {}
 
     def acquire(self, network_id: str, parent: str) -> None:
-        """Records that a network uses an interface."""
+        """Records that a network uses the host interface ``parent``, which protects the interface from removal."""
         self._parents[network_id] = parent
 
     def release(self, network_id: str) -> None:
-        """Releases a network's interface, and removes it if orch created it and no other network uses it."""
+        """Records that a network no longer uses its parent interface, and removes orch's unused VLAN interfaces."""
         self._parents.pop(network_id, None)
         self.remove_stale()
 
     def remove_stale(self) -> list[tuple[str, str]]:
-        """Removes unused VLAN interfaces that orch created. Returns the repairs as (kind, detail)."""
+        """Removes the VLAN interfaces that orch created and no network uses. Returns a (kind, detail) pair for each."""
         stale = [
             link.name
             for link in rt.links_by_name(self._link).values()
@@ -53,7 +56,11 @@ class ParentInterfaces:
         return [("stale-vlan", f"interface {name} belongs to no network") for name in stale]
 
     def parent(self, name: str) -> rt.Link:
-        """Returns a host interface. A missing VLAN interface such as ``eth0.10`` is created first."""
+        """Returns the host interface with this name, first creating it if it is a missing VLAN such as ``eth0.10``.
+
+        Raises:
+            Conflict: The node has no such interface, and the name is not that of a VLAN on an existing interface.
+        """
         links = rt.links_by_name(self._link)
         existing = links.get(name)
         if existing is not None:
@@ -70,7 +77,7 @@ class ParentInterfaces:
         return created
 
     def attach(self, settings: DirectSettings, mac: bytes, mtu: int, task_end: TaskLinkEnd) -> None:
-        """Creates a task's link."""
+        """Creates a macvlan or ipvlan link in a task's namespace, as a child of the network's parent interface."""
         parent = self.parent(settings.parent)
         sublink = sublinks.Sublink(
             kind=settings.kind,
@@ -87,7 +94,10 @@ class ParentInterfaces:
 
 @dataclass(frozen=True, slots=True)
 class DirectNetworkContext:
-    """State shared by all direct networks on a node. ``task_path`` returns the mount point of a task's namespace."""
+    """The state that all direct (macvlan and ipvlan) networks on a node share.
+
+    ``task_path`` takes a task ID and returns the mount point of that task's network namespace.
+    """
 
     parents: ParentInterfaces
     namespaces: netns.Namespaces
@@ -107,16 +117,19 @@ class DirectNetwork(Router):
         context.parents.acquire(network.id, self._settings.parent)
 
     def lan_gateway(self, state: FamilyState) -> bytes | None:
-        """Returns the LAN's gateway, or b"" for an internal network."""
+        """Returns the LAN's gateway for the default route of tasks, or b"" if the network is internal and has none."""
         return b"" if self.network.internal else state.gateway
 
     @property
     def supports_prelinking(self) -> bool:
-        """Always False, because an unused link would be visible on the LAN."""
+        """Whether pooled namespaces may be linked to this network before they have a task.
+
+        Always False for a direct network, because an unused link would be visible on the LAN.
+        """
         return False
 
     def attach(self, task_id: str, addresses: tuple[bytes, ...], task_end: TaskLinkEnd, spare: int = 0) -> None:
-        """Creates a task's link on the parent interface."""
+        """Creates a task's macvlan or ipvlan link on the parent interface, and records the task's addresses."""
         assert not spare
         self._context.parents.attach(self._settings, mac_of(addresses[0]), self.network.mtu, task_end)
         self._register(task_id, addresses)
@@ -126,20 +139,30 @@ class DirectNetwork(Router):
         self.task_of_address.update(dict.fromkeys(addresses, task_id))
 
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
-        """Registers a task after a restart. Reconciling the task's namespace detects a missing link."""
+        """Registers an already attached task after the network process has restarted, and always returns True.
+
+        The task's link is not checked here. If it is missing, the reconciliation of the task's namespace notices.
+        """
         self._register(task_id, addresses)
         return True
 
     def has_link(self, task_id: str) -> bool:
-        """Returns whether the task is attached. The link itself cannot be checked, as it does not end in the router."""
+        """Returns whether the task is registered as attached to this network.
+
+        The link itself cannot be checked, because a macvlan or ipvlan link has no end in the router's namespace.
+        """
         return task_id in self.tasks
 
     def delete_link(self, task_id: str) -> None:
-        """Removes a task's link immediately, like ``detach``."""
+        """Deletes a task's link immediately. On a direct network, `detach` already does exactly that."""
         self.detach(task_id)
 
     def detach(self, task_id: str) -> None:
-        """Removes a task's link immediately, because the namespace may linger after the address is reassigned."""
+        """Detaches a task from the network, and immediately deletes its macvlan or ipvlan link.
+
+        The deletion cannot be left to the kernel, because the task's namespace may linger after its address has been
+        assigned to another task.
+        """
         task_link = self.tasks.pop(task_id, None)
         if task_link is None:
             return

@@ -1,11 +1,11 @@
-"""Encrypts traffic between nodes, using a namespace whose only exit is a WireGuard device.
+"""Encrypts traffic between nodes, using a network namespace whose only exit is a WireGuard device.
 
 The VXLAN sockets of encrypted networks live in this namespace. Their traffic can only leave through WireGuard, and
 plaintext packets never reach them, so no firewall rule is needed. WireGuard's own UDP socket is in the host namespace.
-Nodes have the same addresses inside and outside.
+A node has the same IP address inside the tunnel as outside.
 
-The private key is generated here and stored only in the kernel. It changes when the host reboots or the device is
-recreated.
+The node's private key is generated here and stored only in the kernel. It changes when the host reboots or the device
+is recreated.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ _DEVICE = "wg0"
 
 
 class Encryption:
-    """The encryption namespace and its device. ``open`` creates both if the kernel supports WireGuard."""
+    """Manages the network namespace and the WireGuard device that carry this node's encrypted overlay traffic.
+
+    ``open`` creates both if the kernel supports WireGuard.
+    """
 
     def __init__(self, namespaces: netns.Namespaces, path: str) -> None:
         #: The node's public key, or empty if encryption is unavailable.
@@ -34,7 +37,7 @@ class Encryption:
         self._path = path
         self._namespaces = namespaces
         self._unavailable_reason = "its kernel has no WireGuard"
-        #: WireGuard's generic netlink family, or 0 if encryption is unavailable.
+        #: The ID of WireGuard's generic netlink family, or 0 if encryption is unavailable.
         self._family = 0
         self._peers: set[WireGuardPeer] = set()
         self._local = b""
@@ -46,12 +49,16 @@ class Encryption:
         self._generic: NetlinkSocket
 
     def open(self) -> bool:
-        """Adopts or creates the namespace. Returns True if it is new, in which case earlier sockets are lost."""
+        """Opens the encryption namespace that a previous network process left behind, or creates a new namespace.
+
+        Returns True if the namespace is new, in which case the sockets of existing encrypted VXLAN devices are lost. If
+        WireGuard is missing or fails, encryption is marked as unavailable and the result is False.
+        """
         try:
             self._family = wireguard.find_family()
             return self._open() if self._family else False
         except KernelError as failure:
-            # Unencrypted networks must keep working.
+            # A failure of WireGuard only disables encryption, because unencrypted networks must keep working.
             self._family = 0
             self._unavailable_reason = f"WireGuard failed: {failure}"
             return False
@@ -80,7 +87,9 @@ class Encryption:
         netns.pin(self._fd, self._path)
 
     def vxlan_netlink(self, local: bytes, port: int, mtu: int) -> NetlinkSocket:
-        """Returns the netlink socket for creating encrypted VXLAN devices.
+        """Configures the WireGuard device, and returns a netlink socket in the encryption namespace.
+
+        A VXLAN device that is created through this socket sends its traffic through WireGuard.
 
         Args:
             local: This node's underlay address, which it also uses inside the namespace.
@@ -98,7 +107,10 @@ class Encryption:
         return self._link
 
     def change_peers(self, added: Collection[WireGuardPeer], removed: Collection[WireGuardPeer]) -> None:
-        """Removes some WireGuard peers and adds others. The device gets them once an encrypted network exists."""
+        """Adds and removes WireGuard peers (other nodes), together with the routes to them.
+
+        Until the node has an encrypted network, the peers are only recorded and the device is left unchanged.
+        """
         self._peers.difference_update(removed)
         self._peers.update(added)
         if not self._port:
@@ -112,7 +124,7 @@ class Encryption:
             self._link.execute([rt.replace_route(_route(peer, link.index)) for peer in added])
 
     def silent_nodes(self) -> list[str]:
-        """Returns the addresses of peers that were sent encrypted packets but have never replied."""
+        """Returns the addresses of the nodes that were sent WireGuard packets but have never replied."""
         if not self._port:
             return []
         device = wireguard.read_device(self._generic, self._family, _DEVICE)
@@ -120,7 +132,10 @@ class Encryption:
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def repair(self) -> list[tuple[str, str]]:
-        """Repairs the device and its address, peers and routes. Returns the repairs as (kind, detail)."""
+        """Restores the encryption namespace and the WireGuard device, including its address, peers and routes.
+
+        Returns a (kind, detail) pair for each repair.
+        """
         if not self._family:
             return []
         repairs: list[tuple[str, str]] = []
@@ -160,7 +175,10 @@ class Encryption:
         return link
 
     def _repair_address(self, index: int) -> Iterator[str]:
-        """Sets the device's address and removes old ones, which may belong to another node by now."""
+        """Gives the WireGuard device this node's address, and yields a description of the repair if one was needed.
+
+        All other addresses are removed from the device, because they may belong to another node by now.
+        """
         desired = rt.LinkAddress(index, self._local, family_of(self._local).bits)
         read = (rt.read_address(body) for family in (IPV4, IPV6) for body in self._link.dump(rt.list_addresses(family)))
         current = {entry for entry in read if entry.link == index}

@@ -1,6 +1,8 @@
-"""A task's fence: a table that lets packets out of its namespace only until a deadline. See decision 108.
+"""Fencing of tasks: an nftables table that blocks a task's outgoing packets once its lease has expired.
 
-The kernel ends the lease, so it needs no process. The table is not part of the desired state: no repair touches it.
+The table is in the task's network namespace. The lease is stored as set elements with a timeout, so the kernel enforces
+the deadline even if no orch process is running. The table is not part of the desired state, and reconciliation never
+touches it. See decision 108.
 """
 
 from __future__ import annotations
@@ -18,8 +20,9 @@ from orch_network.kernel.nftables import NFPROTO_INET, Definitions, Nftables
 
 TABLE: Final = "orch_lease"
 _BOTH_FAMILIES: Final = Family(NFPROTO_INET, 0, "inet", b"")
-#: The kernel takes a timeout, not a deadline. A process that stalls between reading the clock and the system call would
-#: therefore extend the lease. So a packet needs both sets, and one changes only while the other is right.
+#: The two sets that each store the lease. The kernel takes a timeout, not a deadline, so a process that stalls between
+#: reading the clock and the system call would extend the lease. To prevent that, a packet must match both sets, and
+#: each set is changed only while the other set has a correct timeout.
 _SETS: Final = ("first", "second")
 _CHAIN: Final = "output"
 _TEXT: Final = f"""
@@ -35,19 +38,31 @@ table inet {TABLE} {{
 }}
 """
 _KEYS: Final = (bytes([IPV4.number]), bytes([IPV6.number]))
-#: A set may last this much longer than the deadline. The leader's margin covers it.
+#: How much later than the deadline a set's elements may expire. The leader's safety margin before a failover covers
+#: this delay.
 _TOLERANCE_MS: Final = 500
-#: The kernel rounds a timeout down to its ticks, and 0 means that there is none.
+#: A lease with less time left counts as expired. The kernel rounds a timeout down to its ticks, and a timeout of 0
+#: would never expire.
 _SHORTEST_MS: Final = 50
 
 
 def boot_time_ms() -> int:
-    """Returns the clock of deadlines. All processes share it, nobody can set it, and it counts a suspend."""
+    """Returns the milliseconds since boot (CLOCK_BOOTTIME), which is the clock for the deadlines of leases.
+
+    All processes share this clock, nobody can set it, and it keeps counting while the host is suspended.
+    """
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
 def set_fence(namespaces: netns.Namespaces, path: str, until_ms: int, now_ms: Callable[[], int] = boot_time_ms) -> None:
-    """Lets packets leave the namespace at `path` until a time of `boot_time_ms`. Raises KernelError."""
+    """Installs or renews a task's fence, which drops the task's outgoing packets after the deadline ``until_ms``.
+
+    ``path`` is the mount point of the task's network namespace. The deadline is on the clock of `boot_time_ms`.
+    Loopback traffic is never blocked.
+
+    Raises:
+        KernelError: The namespace cannot be opened, or nftables refused a change.
+    """
     with closing(_open(namespaces, path)) as nftables:
         is_new = not nftables.rule_comments(TABLE)
         batch = nftables.batch("prepare the fence")
@@ -58,7 +73,7 @@ def set_fence(namespaces: netns.Namespaces, path: str, until_ms: int, now_ms: Ca
         nftables.commit(batch)
         for name in _SETS:
             _fill(nftables, name, until_ms, now_ms)
-        # The rules come last, so that a running task loses no packet.
+        # The rules are added only after the sets are filled, so that a task that is already running loses no packets.
         batch = nftables.batch("install the fence")
         if is_new:
             batch.add_chain(_compiled().chains[_CHAIN])
@@ -68,7 +83,11 @@ def set_fence(namespaces: netns.Namespaces, path: str, until_ms: int, now_ms: Ca
 
 
 def lift_fence(namespaces: netns.Namespaces, path: str) -> None:
-    """Removes the fence, if there is one. Raises KernelError."""
+    """Removes the fence, if any, from the task namespace at ``path``, so that its traffic needs no lease any more.
+
+    Raises:
+        KernelError: The namespace cannot be opened, or nftables refused the change.
+    """
     with closing(_open(namespaces, path)) as nftables:
         batch = nftables.batch("lift the fence")
         batch.add_table(TABLE)
@@ -77,7 +96,11 @@ def lift_fence(namespaces: netns.Namespaces, path: str) -> None:
 
 
 def _fill(nftables: Nftables, name: str, until_ms: int, now_ms: Callable[[], int]) -> None:
-    """Gives a set the deadline, and repeats that if it took too long. Once the deadline has passed, nothing can."""
+    """Refills one of the fence's sets with elements that expire at ``until_ms``.
+
+    If the update took longer than the tolerance, the elements would expire too late, so the update is repeated. Once
+    the deadline has passed, the set is simply emptied, which no delay can make wrong.
+    """
     while True:
         started_ms = now_ms()
         has_ended = until_ms - started_ms < _SHORTEST_MS
@@ -101,7 +124,10 @@ def _open(namespaces: netns.Namespaces, path: str) -> Nftables:
 
 @cache
 def _compiled() -> Definitions:
-    """Compiles the table in an empty namespace, because `libnftables` must not see that of a running task."""
+    """Compiles the fence's nftables table, and returns its definitions for copying into task namespaces.
+
+    It is compiled in an empty namespace, because a running task's own tables could crash `libnftables`.
+    """
     with closing(netns.Namespaces()) as namespaces, namespaces.inside_new() as fd:
         scratch = Nftables(_BOTH_FAMILIES)
     os.close(fd)

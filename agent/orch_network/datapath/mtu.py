@@ -10,7 +10,10 @@ from orch_network.kernel.netlink import NetlinkSocket
 
 
 def repair_mtus(link: NetlinkSocket, desired: Mapping[str, int]) -> list[str]:
-    """Sets the MTU in bytes of each named link. Returns a description of every link that was changed."""
+    """Corrects the MTUs of links, and returns a description of every link that was changed.
+
+    ``desired`` maps link names to MTUs in bytes. ``link`` is a netlink socket in the links' namespace.
+    """
     wrong = [
         interface
         for interface in rt.links_by_name(link).values()
@@ -21,7 +24,10 @@ def repair_mtus(link: NetlinkSocket, desired: Mapping[str, int]) -> list[str]:
 
 
 def repair_mtus_at(namespaces: netns.Namespaces, path: str, desired: Mapping[str, int]) -> list[str]:
-    """Runs ``repair_mtus`` in the namespace mounted at ``path``, if there is one."""
+    """Corrects the MTUs of links in the network namespace mounted at ``path``, and describes each change.
+
+    ``desired`` maps link names to MTUs in bytes. Does nothing if no namespace is mounted at the path.
+    """
     if not namespaces.is_namespace(path):
         return []
     with namespaces.open_rtnetlink(path) as link:

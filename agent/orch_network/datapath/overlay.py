@@ -1,10 +1,11 @@
-"""Connects a router to other nodes through a VXLAN device.
+"""Connects a network's router to the routers on other nodes, through a VXLAN device.
 
-Each remote task has a route. Each remote node has a neighbour entry, a forwarding entry whose MAC is derived from its
-address, and a route for replies to routing mesh clients. Nothing is learned from traffic.
+Each remote task has a route. Each remote node has a neighbour entry, a forwarding (FDB) entry whose MAC is derived from
+the node's address, and a route for replies to routing mesh clients. Nothing is learned from traffic.
 
-The underlay's address family is independent of the network's. A node therefore has an alias in each family of the
-network. The alias is the next hop to its tasks and the source address of the connections that it forwards.
+The underlay's address family is independent of the network's. A node therefore has an alias, an address that represents
+the node, in each family of the network. The alias is the next hop to the node's tasks, and the source address of the
+connections that the node forwards.
 """
 
 from __future__ import annotations
@@ -21,16 +22,17 @@ from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket, Request
 from orch_network.protocol import Network
 
-#: The routing table for other nodes. Only replies use it, so a task that connects to a node's address reaches the node
-#: itself.
+#: The routing table with the routes to other nodes through the overlay. Only replies use it, so a task that connects to
+#: a node's address reaches the node itself rather than its router.
 MESH_TABLE = 101
 
 
 def node_alias(node: bytes, family: Family) -> bytes:
-    """Returns a node's address inside a network: its underlay address, or one derived from it.
+    """Returns the address that represents a node inside an overlay network of the given address family.
 
-    An IPv6 address is hashed into the reserved range 240.0.0.0/4. Two aliases collide in about one in 50,000 clusters
-    of 100 nodes.
+    If the node's underlay address is in that family, it is the alias. An IPv4 address gets a fixed prefix on an IPv6
+    network. An IPv6 address is hashed into the reserved range 240.0.0.0/4 on an IPv4 network, where two aliases collide
+    in about one in 50,000 clusters of 100 nodes.
     """
     if len(node) == family.size_bytes:
         return node
@@ -41,7 +43,10 @@ def node_alias(node: bytes, family: Family) -> bytes:
 
 
 class Overlay:
-    """The part of a router that connects to other nodes. ``index`` is the VXLAN device's index, or 0 if absent."""
+    """The VXLAN side of a router: the routes, neighbours and forwarding entries that lead to other nodes.
+
+    ``index`` is the interface index of the VXLAN device, or 0 if the router has no such device.
+    """
 
     def __init__(self, network: Network, families: Sequence[Family]) -> None:
         self._families = families
@@ -74,7 +79,10 @@ class Overlay:
 
     # ---- changes ---------------------------------------------------------------------------------------------------
     def add_routes(self, delta: RouteDelta, local: Container[bytes]) -> list[Request]:
-        """Returns the requests that make new remote tasks reachable. Addresses in ``local`` keep their route."""
+        """Returns the netlink requests that make the new remote tasks and nodes in ``delta`` reachable over VXLAN.
+
+        ``local`` has the addresses of this node's own tasks, whose routes are not replaced.
+        """
         if not self.index:
             return []
         requests: list[Request] = []
@@ -88,7 +96,10 @@ class Overlay:
         return requests
 
     def mark_routes_stale(self, delta: RouteDelta) -> None:
-        """Marks the routes to removed tasks for later deletion. Load balancers may still use them briefly."""
+        """Marks the routes to removed remote tasks and nodes for later deletion by `delete_stale_routes`.
+
+        The routes are not deleted immediately, because the load balancer may still use them briefly.
+        """
         self._stale_routes.update(delta.routes_removed)
         self._stale_nodes |= delta.nodes_removed
 
@@ -98,7 +109,11 @@ class Overlay:
         return self._stale_routes.keys()
 
     def delete_stale_routes(self) -> list[Request]:
-        """Returns the requests that delete the entries of removed tasks and unused nodes."""
+        """Returns the netlink requests that delete the stale routes, neighbours and forwarding entries.
+
+        These are the entries that `mark_routes_stale` has marked, for removed remote tasks and unused nodes. The marks
+        are cleared.
+        """
         # An address or a node may have come back into use since it was marked as stale.
         routes = {address: node for address, node in self._stale_routes.items() if address not in self.remotes.routes}
         nodes = [node for node in self._stale_nodes if node not in self.remotes.nodes]
@@ -114,31 +129,41 @@ class Overlay:
         return requests
 
     def restore_route(self, address: bytes) -> list[Request]:
-        """Returns the route request for a formerly local address that has already moved to another node."""
+        """Returns the netlink request that routes a detached local task's address to the remote task that now has it.
+
+        The list is empty if no task on another node has the address.
+        """
         node = self.remotes.routes.get(address)
         return [rt.replace_route(self._route(address, node))] if node is not None and self.index else []
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
-    # The entries are those of the time of the call, but are built as they are read. They include stale ones.
+    # The `desired_*` methods take a snapshot of the state when they are called, and then build the entries lazily.
+    # Their results include the stale entries that have not been deleted yet.
     def _nodes(self) -> set[bytes]:
         return self._stale_nodes.union(self.remotes.nodes) if self.index else set()
 
     def desired_routes(self, local: Container[bytes]) -> Iterator[rt.Route]:
-        """Returns the routes that the device should have."""
+        """Returns the routes to remote tasks and nodes that the VXLAN device should have.
+
+        Addresses in ``local`` belong to this node's own tasks, and get no such route.
+        """
         routes = (self._stale_routes | self.remotes.routes) if self.index else {}
         to_tasks = (self._route(address, node) for address, node in routes.items() if address not in local)
         return chain(chain.from_iterable(map(self._reply_routes, self._nodes())), to_tasks)
 
     def desired_neighbours(self) -> Iterator[rt.Neighbour]:
-        """Returns the neighbour entries that the device should have."""
+        """Returns the neighbour entries that the VXLAN device should have, one per remote node and address family."""
         return chain.from_iterable(map(self._neighbours, self._nodes()))
 
     def desired_forwarding(self) -> Iterator[vxlan.Forwarding]:
-        """Returns the forwarding entries that the device should have."""
+        """Returns the forwarding (FDB) entries that the VXLAN device should have, one per remote node."""
         return map(self._forwarding, self._nodes())
 
     def repair_forwarding(self, link: NetlinkSocket) -> list[tuple[str, str]]:
-        """Repairs the device's forwarding entries. Returns the repairs as (kind, detail)."""
+        """Adds the missing forwarding (FDB) entries of the VXLAN device, and deletes the stale entries.
+
+        Returns a (kind, detail) pair for each repair.
+        """
         if not self.index:
             return []
         read = (vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding()))

@@ -1,7 +1,7 @@
 """Tracks which node each remote task of a network runs on, without I/O.
 
-Each service reports its own tasks. When an address is reused, two services may briefly claim it. The latest claim wins,
-and withdrawing the older one has no effect.
+Each service lists the addresses of its own tasks, and thereby claims them. When an address is reused, two services may
+briefly both claim it. The latest claim determines the route, and withdrawing the older claim has no effect.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from orch_network.protocol import Remote, Service, difference
 
 @dataclass(frozen=True, slots=True)
 class RouteDelta:
-    """The routes (task address to node address) and nodes that an update adds or removes."""
+    """The changes that one update makes to a router's overlay routes, and to the nodes that it must reach.
+
+    ``routes_set`` and ``routes_removed`` map the address of a remote task to the address of its node.
+    """
 
     routes_set: dict[bytes, bytes]
     routes_removed: dict[bytes, bytes]
@@ -25,25 +28,35 @@ class RouteDelta:
 
 
 class Remotes:
-    """A map from remote task addresses to their nodes."""
+    """Tracks the node of each remote task on one network, and which nodes the overlay must therefore reach.
+
+    ``routes`` maps the packed address of each remote task to the underlay address of its node.
+    """
 
     def __init__(self) -> None:
-        #: A live view of the addresses of all other nodes. They must be reachable while a service is meshed.
+        #: A live view of the addresses of all other nodes. All of them must be reachable while any service is meshed,
+        #: which means that any node may forward connections to it.
         self.peers: Collection[bytes] = ()
         self.routes: dict[bytes, bytes] = {}
         self._by_service: dict[str, tuple[Remote, ...]] = {}
-        #: The nodes that are claimed for each address, oldest first.
+        #: For each task address, the nodes on which services report that address, oldest report first.
         self._claims: dict[bytes, list[bytes]] = {}
         self._node_references: Counter[bytes] = Counter()
         self._meshed: set[str] = set()
 
     @property
     def nodes(self) -> Collection[bytes]:
-        """The nodes that must be reachable: those that run remote tasks or forward routing mesh clients."""
+        """The addresses of the nodes that the overlay must reach.
+
+        These are the nodes that run remote tasks, and those that may forward the connections of routing mesh clients.
+        """
         return self._node_references.keys()
 
     def change(self, changed: Mapping[str, Service | None]) -> RouteDelta:
-        """Applies service updates, keyed by ID. None removes a service."""
+        """Updates the remote tasks from changed services, and returns the resulting changes to routes and nodes.
+
+        ``changed`` maps a service ID to the new service, or to None if the service was removed.
+        """
         was_meshed = bool(self._meshed)
         touched: list[bytes] = []
         for service_id, service in changed.items():
@@ -63,7 +76,7 @@ class Remotes:
         return RouteDelta(routes_set, routes_removed, *self._count(gained, lost))
 
     def _change_claims(self, service_id: str, remotes: tuple[Remote, ...]) -> list[bytes]:
-        """Replaces the claims of a service, and returns the addresses whose claims have changed."""
+        """Replaces the recorded remote tasks of one service, and returns the addresses that it gained or lost."""
         removed, added = difference(self._by_service.pop(service_id, ()), remotes)
         if remotes:
             self._by_service[service_id] = remotes
@@ -79,7 +92,11 @@ class Remotes:
         return touched
 
     def _follow_claims(self, addresses: Collection[bytes]) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """Routes each address to its latest claim. Returns the routes that were set, and those that were removed."""
+        """Points the route of each address at the node that was most recently reported for that address.
+
+        An address that no service reports any more loses its route. Returns the routes that were set and the routes
+        that were removed, each as a map from task address to node.
+        """
         routes_set, routes_removed = {}, {}
         for address in addresses:
             claims = self._claims[address]
@@ -93,13 +110,16 @@ class Remotes:
         return routes_set, routes_removed
 
     def change_peers(self, added: Collection[bytes], removed: Collection[bytes]) -> RouteDelta:
-        """Applies a change of `peers`."""
+        """Takes account of nodes that joined or left `peers`, and returns the change in the nodes to reach.
+
+        The result is empty unless a service on this network is meshed, because only then must all peers be reachable.
+        """
         if not self._meshed:
             return RouteDelta({}, {}, frozenset(), frozenset())
         return RouteDelta({}, {}, *self._count(added, removed))
 
     def _count(self, gained: Collection[bytes], lost: Collection[bytes]) -> tuple[frozenset[bytes], frozenset[bytes]]:
-        """Counts the uses of nodes. Returns those that got their first use, and those that lost their last."""
+        """Updates the reference counts of nodes, and returns the newly used nodes and the no longer used nodes."""
         added = frozenset(node for node in gained if node not in self._node_references)
         self._node_references.update(gained)
         self._node_references.subtract(lost)

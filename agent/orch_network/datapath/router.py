@@ -1,6 +1,7 @@
-"""The router of one network on this node: its namespace, uplink, task links and load balancer.
+"""The router of one network on this node: a network namespace that forwards the packets of the network's tasks.
 
-If the network spans nodes, the router also has a VXLAN device (see ``overlay``).
+The router has a veth link to each local task, a load balancer, and an uplink, which is its veth link to the host. If
+the network spans nodes, the router also has a VXLAN device (see ``overlay``).
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ _LINK_REMOVAL_TIMEOUT_S = 10.0
 
 
 class Router:
-    """The router of one network. After ``open``, its methods affect only the router's own namespace."""
+    """The router of one network on this node, a network namespace that connects and load-balances the tasks.
+
+    After ``open``, the methods change only the router's own namespace.
+    """
 
     def __init__(self, network: Network, uplink: Uplink, path: str, link_name: str) -> None:
         self.network = network
@@ -44,11 +48,12 @@ class Router:
         self.tasks: dict[str, TaskLink] = {}
         self.task_of_address: dict[bytes, str] = {}
         self.overlay = Overlay(network, self.families)
-        #: Gets the addresses of the nodes that the overlay has begun to use, and of those that it no longer uses.
+        #: Called with the addresses of the nodes that the overlay has begun to use, and of the nodes that it no longer
+        #: uses.
         self.on_nodes_changed: Callable[[Collection[bytes], Collection[bytes]], None] = lambda _added, _removed: None
         self._update_node_alias()
         self._removal_deadlines: dict[int, float] = {}
-        #: Links to pooled namespaces that have no task yet.
+        #: The indexes of the links to pooled namespaces that have no task yet.
         self._spares: set[int] = set()
         self._up: set[int] = set()
         #: Link indexes found after a restart, by task ID.
@@ -63,7 +68,7 @@ class Router:
 
     # ---- namespace -------------------------------------------------------------------------------------------------
     def state_for(self, address: bytes) -> FamilyState | None:
-        """Returns the family state that contains an address, or None if the address is outside the network."""
+        """Returns the router's IPv4 or IPv6 state for an address, or None if the address is outside the network."""
         return find_family_state(self.family_states, address)
 
     @property
@@ -82,7 +87,7 @@ class Router:
             state.node_alias = node_alias(desired.local, state.family) if desired is not None else b""
 
     def open(self, namespaces: netns.Namespaces) -> bool:
-        """Opens the namespace, creating it if necessary. Returns whether it was created."""
+        """Opens the router's network namespace, creating it if necessary. Returns whether it was created."""
         created = not namespaces.is_namespace(self.path)
         if created:
             self._create(namespaces)
@@ -122,12 +127,12 @@ class Router:
             }
         return ipv6 | {
             "ipv4/ip_forward": "1",
-            # Per-flow packet counts let `conntrack` spare flows that are waiting for a reply.
+            # With per-flow packet counts, a conntrack flush can recognise and keep flows that still await a reply.
             "netfilter/nf_conntrack_acct": "1",
-            # Strict on task links to prevent address spoofing, off on the uplink.
+            # Reverse-path filtering is strict on task links, to prevent address spoofing, and off on the uplink.
             "ipv4/conf/all/rp_filter": "0",
             "ipv4/conf/default/rp_filter": "1",
-            # All tasks share one link-local next hop, so redirects would be wrong.
+            # All tasks share one link-local next hop, so ICMP redirects would be wrong.
             "ipv4/conf/all/send_redirects": "0",
             "ipv4/conf/default/send_redirects": "0",
         }
@@ -136,13 +141,17 @@ class Router:
         changed = []
         for name, value in self._desired_sysctls().items():
             current = netns.read_sysctl(name)
-            if current not in (value, ""):  # a kernel without IPv6 lacks some
+            if current not in (value, ""):  # a kernel without IPv6 lacks some of these sysctls
                 netns.write_sysctl(name, value)
                 changed.append(name)
         return changed + raise_timeouts()
 
     def _learn(self) -> None:
-        """Reads slot assignments and link indexes from the kernel, so that a restart does not move any flow."""
+        """Reads the state of an existing router from the kernel, after the network process has restarted.
+
+        That state consists of the indexes of task links, the addresses with conntrack entries, and the load balancer's
+        slot assignments, which are kept so that the restart does not move any flow.
+        """
         links = rt.links_by_name(self._link).values()
         self._existing_links = {
             link.alias: link.index for link in links if link.name.startswith(limits.TASK_LINK_PREFIX)
@@ -153,7 +162,11 @@ class Router:
             self._released_addresses |= state.tracked_addresses()
 
     def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
-        """Restores services and ports after a restart, keeping the kernel's slots. Call ``repair`` afterwards."""
+        """Loads the network's services and published ports into memory after the network process has restarted.
+
+        Each backend keeps the load balancer slots that it has in the kernel. Call ``repair`` afterwards to bring the
+        kernel up to date.
+        """
         services = list(services)
         delta = self.overlay.remotes.change({service.id: service for service in services})
         self.on_nodes_changed(delta.nodes_added, delta.nodes_removed)
@@ -161,11 +174,11 @@ class Router:
             state.balancer.restore(services, ports)
 
     def block_subnets(self, subnets: frozenset[Subnet]) -> None:
-        """Replaces the subnets that are never forwarded to the node."""
+        """Sets the subnets for which the router has unreachable routes, so that it never forwards them to the host."""
         self._routing.block(subnets)
 
     def close(self) -> None:
-        """Closes the file descriptors. The namespace persists while it is mounted."""
+        """Closes the router's netlink sockets and namespace descriptor. The namespace persists while it is mounted."""
         self._link.close()
         self._nftables.close()
         os.close(self.fd)
@@ -173,18 +186,24 @@ class Router:
     # ---- tasks -----------------------------------------------------------------------------------------------------
     @property
     def supports_prelinking(self) -> bool:
-        """Whether a namespace can be linked before it is assigned to a task."""
+        """Whether a pooled namespace can be linked to this router in advance, before it is assigned to a task."""
         return True
 
     def link_spare(self, task_end: TaskLinkEnd) -> int:
-        """Links a pooled namespace and returns the link's index."""
+        """Creates a veth pair between the router and a pooled namespace that has no task yet.
+
+        Returns the interface index of the router's end.
+        """
         index = self._take_index()
         self._link.execute([self._create_link(index, task_end)])
         self._spares.add(index)
         return index
 
     def activate_link(self, index: int) -> None:
-        """Makes a task's link carry packets immediately. The other end must be up."""
+        """Makes the kernel activate a task's new veth link immediately, because the link drops packets until then.
+
+        ``index`` is the interface index of the router's end. The task's end must already be up.
+        """
         self._link.execute([rt.activate_link(index, link_name(index))])
 
     def _create_link(self, index: int, task_end: TaskLinkEnd) -> Request:
@@ -198,7 +217,10 @@ class Router:
         return self._next_index - 1
 
     def attach(self, task_id: str, addresses: tuple[bytes, ...], task_end: TaskLinkEnd, spare: int = 0) -> None:
-        """Adds a task's link, routes and neighbours in one batch. ``spare`` is an existing link to use, if any."""
+        """Connects a task to the router by adding its veth link, routes and neighbour entries in one batch.
+
+        ``spare`` is the index of a link that `link_spare` created in advance, or 0 to create a new link.
+        """
         link = TaskLink(task_id, addresses, spare or self._take_index())
         entries = [rt.set_link_alias(link.index, link.name, task_id)]
         if task_end.confined:
@@ -219,7 +241,10 @@ class Router:
         self.task_of_address.update(dict.fromkeys(addresses, task_id))
 
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
-        """Adopts a task's link after a restart. Returns False if the link does not exist."""
+        """Registers a task's existing link after the network process has restarted.
+
+        Returns False if the router has no link for the task.
+        """
         index = self._existing_links.get(task_id)
         if index is None:
             return False
@@ -228,7 +253,10 @@ class Router:
         return True
 
     def detach(self, task_id: str) -> None:
-        """Makes a task unreachable immediately. The kernel removes the link later, along with the namespace."""
+        """Deletes the router's routes and neighbour entries for a task, which makes the task unreachable at once.
+
+        The kernel removes the veth link later, together with the task's namespace.
+        """
         link = self.tasks.pop(task_id, None)
         if link is None:
             return
@@ -245,20 +273,26 @@ class Router:
         self._link.execute([request for address in link.addresses for request in self.overlay.restore_route(address)])
 
     def delete_link(self, task_id: str) -> None:
-        """Removes a task's link immediately, so that it can be recreated."""
+        """Detaches a task and deletes its veth link immediately, so that the link can be recreated."""
         link = self.tasks.get(task_id)
         self.detach(task_id)
         if link is not None:
             self._link.execute([rt.delete_link(link.name)])
 
     def expect_link_removal(self, index: int) -> None:
-        """Records that a link's namespace was released and the kernel will remove the link soon."""
+        """Records that the kernel will soon remove a link, because the namespace at its other end was released.
+
+        Until the timeout for that removal has passed, reconciliation does not treat the link as stale.
+        """
         self._spares.discard(index)
         self._removal_deadlines[index] = time.monotonic() + _LINK_REMOVAL_TIMEOUT_S
 
     # ---- other nodes -----------------------------------------------------------------------------------------------
     def update(self, network: Network) -> None:
-        """Records new overlay settings and added subnets. The next repair applies them to the kernel."""
+        """Records the network's new overlay settings and added subnets. The next ``repair`` applies them.
+
+        If the network no longer spans nodes, the VXLAN device is deleted immediately.
+        """
         self.network = network
         for state in self.family_states:
             state.update(network)
@@ -270,7 +304,7 @@ class Router:
             self.delete_vxlan()
 
     def needs_vxlan(self) -> bool:
-        """Returns whether the VXLAN device is missing or has the wrong settings."""
+        """Returns whether the router needs a new VXLAN device, because it is missing or has the wrong settings."""
         if self.overlay.desired is None:
             return False
         bodies = {rt.read_link(body).name: body for body in self._link.dump(rt.list_links())}
@@ -278,22 +312,29 @@ class Router:
         return body is None or vxlan.read(body) != self.overlay.desired
 
     def delete_vxlan(self) -> None:
-        """Removes the VXLAN device immediately, because it reserves its VNI on the whole node."""
+        """Deletes the router's VXLAN device immediately, which frees its VNI for other networks on this node."""
         self.overlay.index = 0
         self._link.execute([rt.delete_link(limits.OVERLAY_LINK)])
 
     def release_host_resources(self) -> None:
-        """Releases the network's resources in the host namespace, except for the uplink."""
+        """Releases what the network occupies in the host namespace, apart from the uplink.
+
+        For a routed network, this deletes the VXLAN device, whose socket and VNI belong to the host.
+        """
         self.delete_vxlan()
 
     def lan_gateway(self, state: FamilyState) -> bytes | None:  # noqa: ARG002 -- used by subclasses
-        """Returns the LAN gateway of a direct network (b"" for none), or None if this router is the gateway."""
+        """Returns the LAN gateway that tasks should use, or None if this router is their gateway.
+
+        Only direct (macvlan and ipvlan) networks override this method. They return the gateway's address, or b"" if
+        there is no gateway.
+        """
         return None
 
     # ---- balancing -------------------------------------------------------------------------------------------------
     @property
     def subnets(self) -> str:
-        """The subnets, formatted for error messages."""
+        """The network's subnets as one string for error messages, joined by "or"."""
         return " or ".join(filter(None, (self.network.subnet, *self.network.extra_subnets, self.network.subnet6)))
 
     @property
@@ -303,7 +344,7 @@ class Router:
 
     @property
     def ports(self) -> dict[tuple[str, int], PublishedPort]:
-        """The network's published ports by (protocol, published)."""
+        """The network's published ports, keyed by (protocol, published port number)."""
         return self.family_states[0].balancer.ports
 
     def vip_owner(self, vip: str) -> str | None:
@@ -314,7 +355,10 @@ class Router:
         return None
 
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> None:
-        """Updates some services and removes others in one atomic batch."""
+        """Adds or updates some services and removes others by ID, in the router's routes and load balancer.
+
+        The load balancer of each address family is changed in one atomic batch.
+        """
         changed, removed = list(changed), list(removed)
         services: dict[str, Service | None] = dict.fromkeys(removed)
         services.update((service.id, service) for service in changed)
@@ -324,7 +368,7 @@ class Router:
             state.change(state.balancer.put_services(changed, removed))
 
     def change_peers(self, added: Collection[bytes], removed: Collection[bytes]) -> None:
-        """Applies a change of the node's table of peers."""
+        """Updates the overlay's entries for other nodes after nodes have joined or left this node's list of peers."""
         self._change_routes(self.overlay.remotes.change_peers(added, removed))
 
     def _change_routes(self, delta: RouteDelta) -> None:
@@ -335,25 +379,28 @@ class Router:
         self._link.execute(self.overlay.add_routes(delta, self.task_of_address))
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> None:
-        """Replaces the network's published ports, keyed by (protocol, published)."""
+        """Replaces all published ports in the router's load balancer. ``ports`` is keyed by (protocol, number)."""
         for state in self.family_states:
             state.change(state.balancer.set_ports(ports))
 
     def put_port(self, port: PublishedPort) -> None:
-        """Adds or replaces a port."""
+        """Adds or replaces one published port in the router's load balancer."""
         for state in self.family_states:
             state.change(state.balancer.put_port(port))
 
     def remove_port(self, key: tuple[str, int]) -> None:
-        """Removes a port if it exists."""
+        """Removes the published port with this (protocol, number) from the router's load balancer, if it exists."""
         for state in self.family_states:
             state.change(state.balancer.remove_port(key))
 
     def flush_stale_flows(self, *, spare_unanswered: bool) -> list[tuple[FamilyState, conntrack.FlushResult]]:
-        """Deletes the conntrack entries of removed backends and tasks, and then their routes.
+        """Deletes the conntrack entries of removed backends and tasks, and then the routes to removed remote tasks.
 
         This runs shortly after the change, when published ports have been updated too. A client that is still
         connecting then retransmits and reaches another backend instead of getting "no route to host".
+
+        With ``spare_unanswered``, UDP flows that still await a reply are kept, and the routes then stay as well.
+        Returns the result of the flush for each address family.
         """
         released = self._released_addresses.union(self.overlay.stale_addresses)
         # An address may already belong to a new task, here or on another node.
@@ -367,18 +414,23 @@ class Router:
         return flushed
 
     def oversubscribed_vips(self) -> list[str]:
-        """Returns the VIPs that have more backends than slots."""
+        """Returns the VIPs that have more backends than load balancer slots, so that some backends get no traffic."""
         return [vip for state in self.family_states for vip in state.balancer.oversubscribed_vips()]
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def check_tables(self) -> Generator[None, None, bool]:
-        """Returns whether the large tables are right. See `Routing.check_tables`."""
+        """Checks in small steps whether the router's routes, neighbours and forwarding entries match the desired state.
+
+        The generator yields between steps, and its return value is True if everything matches. See
+        `Routing.check_tables`.
+        """
         return self._routing.check_tables()
 
     def repair(self, namespaces: netns.Namespaces, *, tables: bool = True) -> list[tuple[str, str]]:
-        """Repairs the namespace, except for missing task links. Returns the repairs as (kind, detail).
+        """Restores the router's namespace to the desired state, and returns a (kind, detail) pair for each repair.
 
-        Without ``tables``, it relies on `check_tables`, unless something else needs repair.
+        Missing task links are not recreated here. Pass ``tables=False`` if `check_tables` has just verified the routes,
+        neighbours and forwarding entries. These large tables are then skipped, unless something else needed repair.
         """
         self._released_addresses.update(self.overlay.stale_addresses)
         self._link.execute(self.overlay.delete_stale_routes())
@@ -404,7 +456,10 @@ class Router:
         return repairs + self._routing.repair(links, tables=tables or bool(repairs))
 
     def has_link(self, task_id: str) -> bool:
-        """Returns whether the task's link was up at the last ``repair``. A query per task would be too slow."""
+        """Returns whether the router has a working link to a task, as of the last ``repair`` or the task's attachment.
+
+        The answer comes from memory, because asking the kernel about every task would be too slow.
+        """
         return task_id in self.tasks and self.tasks[task_id].index in self._up
 
     def _repair_stale_links(self, links: dict[str, rt.Link]) -> list[tuple[str, str]]:

@@ -18,11 +18,12 @@ from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket
 
-#: The routing rule and table that send replies to external clients through the uplink.
+#: The priority of the routing rule, and the number of the table, that send replies to external clients through the
+#: uplink.
 _REPLY_RULE, _REPLY_TABLE = 100, 100
-#: The routing rule for replies to clients that connected through another node.
+#: The priority of the routing rule for replies to clients that connected through another node.
 _MESH_RULE = 101
-#: Repairs as (kind, detail).
+#: A list of repairs, each a pair of its kind and a description.
 Repairs = list[tuple[str, str]]
 #: The number of table entries that `Routing.check_tables` handles in one step, which takes a few milliseconds.
 _ENTRIES_PER_STEP = 256
@@ -30,13 +31,13 @@ _T = TypeVar("_T")
 
 
 class Routing:
-    """The routing state of a router's namespace.
+    """Checks and repairs the addresses, routes, routing rules and neighbours in a router's namespace.
 
     Args:
         link: A netlink socket in the namespace.
-        family_states: The state of each address family.
-        uplink: The link to the node.
-        overlay: The connection to other nodes.
+        family_states: The router's state for each address family.
+        uplink: The router's link to the host.
+        overlay: The router's connection to other nodes.
         tasks: A live view of the attached tasks' links, by task ID.
     """
 
@@ -58,11 +59,16 @@ class Routing:
         self._verified_hashes: dict[Family, int] = {}
 
     def invalidate(self) -> None:
-        """Forces a full route comparison at the next repair. Call it when the desired routes change."""
-        self._verified_hashes = {}  # a check that is under way writes to the old one
+        """Makes the next `check_tables` compare all routes again. Call it whenever the desired routes change."""
+        # Replace the dictionary instead of clearing it, so that a check in progress stores its outdated result in the
+        # old dictionary.
+        self._verified_hashes = {}
 
     def block(self, subnets: frozenset[Subnet]) -> None:
-        """Replaces the unreachable subnets. Routes to tasks are more specific, so subnets may overlap."""
+        """Installs unreachable routes for exactly these subnets, so that the router never forwards them to the host.
+
+        The subnets may overlap the network's own subnets, because the routes to tasks are more specific.
+        """
         if subnets == self._blocked:
             return
         before, self._blocked = self._blocked, subnets
@@ -73,14 +79,16 @@ class Routing:
             self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
 
     def check_tables(self) -> Generator[None, None, bool]:
-        """Returns whether the routes, neighbours and forwarding entries are right, and yields between small steps.
+        """Checks in small steps whether the routes, neighbours and forwarding entries match the desired state.
 
-        Each table is compared with the desired state at the time of its dump, so changes in between do no harm.
+        The generator yields between steps, so that the event loop stays responsive, and returns True if everything
+        matches. Each table is compared with the desired state at the time of its dump, so changes between steps do no
+        harm.
         """
         for state in self._family_states:
             bodies = self._link.dump(rt.list_routes(state.family))
             digest = hash(b"".join(bodies))
-            verified = self._verified_hashes  # `invalidate` may replace it between two steps
+            verified = self._verified_hashes  # keep a reference, as `invalidate` may replace it between steps
             if verified.get(state.family) != digest:
                 routes = self._desired_routes(state, rt.links_by_name(self._link))
                 if not (yield from _are_equal(map(rt.read_route, bodies), routes)):
@@ -96,7 +104,12 @@ class Routing:
         return (yield from _are_equal(entries, self._overlay.desired_forwarding()))
 
     def repair(self, links: Mapping[str, rt.Link], *, tables: bool) -> Repairs:
-        """Runs one repair pass, with or without what `check_tables` covers. ``links`` holds the links by name."""
+        """Restores the router's addresses and routing rules, and returns a (kind, detail) pair for each repair.
+
+        Args:
+            links: The links in the router's namespace, by name.
+            tables: Whether to repair the large tables too: routes, neighbours and forwarding entries.
+        """
         repairs: Repairs = []
         for state in self._family_states:
             repairs += self._repair_addresses(state, links)
@@ -192,7 +205,10 @@ class Routing:
 
 
 def _are_equal(current: Iterable[_T | None], desired: Iterable[_T]) -> Generator[None, None, bool]:
-    """Compares the hashes of two tables' entries in steps. None stands for an entry that is not orch's."""
+    """Returns whether the current and the desired entries of a table are the same, and yields between small steps.
+
+    Entries are compared by hash. None in ``current`` represents an entry that orch did not create, and is ignored.
+    """
     current_hashes = yield from _hash_in_steps(iter(current))
     desired_hashes = yield from _hash_in_steps(iter(desired))
     return current_hashes == desired_hashes

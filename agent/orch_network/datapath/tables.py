@@ -1,10 +1,10 @@
 """Installs and repairs the nftables table ``orch``. Rules are compared by comment, set elements by value.
 
-libnftables must not meet the tables of other programs (see `libnftables`). So a repair loads the text into an empty
-namespace, and copies from there what it needs.
+libnftables must not run in a namespace with the tables of other software, which can crash it (see `libnftables`). So a
+repair loads the rules into an empty namespace, and copies the compiled objects from there.
 
-An upgrade is a repair like any other. One transaction replaces the rules of all chains that differ, so each packet
-meets either the old rules or the new ones. The sets stay, and with them their elements.
+An upgrade of the rules is an ordinary repair. One transaction replaces the rules of all chains that differ, so each
+packet is filtered either by the old rules or by the new rules. Existing sets and their elements are kept.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ _ELEMENTS_PER_BATCH: Final = 4096
 
 
 def install(nftables: Nftables, ruleset: Ruleset) -> None:
-    """Creates the table in one transaction, in a new namespace that no other program has used."""
+    """Creates the nftables table ``orch`` from a ruleset, in one transaction.
+
+    Use it only in a new network namespace, because the tables of other software can crash libnftables.
+    """
     libnftables.run(ruleset.text(nftables.family), f"install table {TABLE}", nftables.netlink)
 
 
 def remove(nftables: Nftables) -> None:
-    """Deletes the table with all that is in it, if it exists."""
+    """Deletes the nftables table ``orch`` with all its chains, rules and sets, if the table exists."""
     if TABLE in nftables.tables():
         batch = nftables.batch(f"remove table {TABLE}")
         batch.delete_table(TABLE)
@@ -41,7 +44,10 @@ def remove(nftables: Nftables) -> None:
 
 
 def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
-    """Restores chains, rules and sets in one transaction and describes the repairs. Foreign chains are left alone."""
+    """Restores the chains, rules and sets of the nftables table ``orch`` to match a ruleset, in one transaction.
+
+    Returns a description of each repair. Set elements, and chains that are not in the ruleset, are left alone.
+    """
     has_table = TABLE in nftables.tables()
     chains = nftables.chains(TABLE)
     comments = nftables.rule_comments(TABLE)
@@ -80,7 +86,7 @@ def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
 
 
 def _compile(family: Family, ruleset: Ruleset) -> Definitions:
-    """Installs the table in a namespace that lasts only for this call, and reads it back."""
+    """Compiles a ruleset into the kernel's encoding, by installing it in a temporary namespace and reading it back."""
     with closing(netns.Namespaces()) as namespaces, namespaces.inside_new() as fd:
         scratch = Nftables(family)
     os.close(fd)
@@ -90,7 +96,10 @@ def _compile(family: Family, ruleset: Ruleset) -> Definitions:
 
 
 def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:
-    """Adds the changes from ``before`` to ``after`` to a batch. Returns the number of changed elements."""
+    """Adds to a batch the deletions and insertions that change a set's elements from ``before`` to ``after``.
+
+    Returns the number of changed elements.
+    """
     if before == after:
         return 0
     removed = [key for key, data in before.items() if after.get(key) != data]
@@ -103,13 +112,16 @@ def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes
 
 
 def repair_elements(nftables: Nftables, desired: Mapping[str, Mapping[bytes, bytes]]) -> list[str]:
-    """Repairs the elements of the named sets and describes the repairs."""
+    """Makes the elements of nftables sets match ``desired``, which maps set names to their elements.
+
+    Returns a description for each set that had to be corrected.
+    """
     different = {set_name: _repair_set(nftables, set_name, elements) for set_name, elements in desired.items()}
     return [f"{count} elements of {set_name} differed" for set_name, count in different.items() if count]
 
 
 def _repair_set(nftables: Nftables, set_name: str, desired: Mapping[bytes, bytes]) -> int:
-    """Repairs a set and returns the number of elements that differed."""
+    """Makes the elements of one nftables set match ``desired``, and returns the number of elements that differed."""
     repaired = 0
     for tries_left in reversed(range(_TRIES)):
         current = nftables.elements(TABLE, set_name)
@@ -124,7 +136,8 @@ def _repair_set(nftables: Nftables, set_name: str, desired: Mapping[bytes, bytes
                 nftables.commit(batch)
                 repaired += len(keys)
         except KernelError as failure:
-            # A dump can miss elements while the kernel is resizing the set.
+            # A dump can miss elements while the kernel is resizing the set. Adding them again fails with EEXIST, so
+            # retry with a new dump.
             if failure.number != errno.EEXIST or not tries_left:
                 raise
         else:

@@ -30,16 +30,19 @@ FIRST_LINK: Final = "eth0"
 _FIRST_INDEX = 100
 _LOOPBACK_INDEX = 1
 _IPV6_ON_LAN = (("accept_ra", "0"), ("disable_ipv6", "0"))
-#: Mode 1 generates no link-local address.
+#: The IPv6 sysctls for a link to a router. With addr_gen_mode 1, the kernel generates no link-local address.
 _IPV6_ROUTED = (("addr_gen_mode", "1"), *_IPV6_ON_LAN)
-#: Public addresses, which stand for the internet in route lookups. Nothing is sent to them.
+#: Public addresses that represent the internet in route lookups. Nothing is sent to them.
 _INTERNET = ("198.41.0.4", "2001:503:ba3e::2:30")
 _RULE_MAIN, _FIRST_RULE, _FIRST_TABLE = 100, 101, 101
 
 
 @dataclass(slots=True)
 class ResolverSockets:
-    """The sockets at 127.0.0.11 inside a task's namespace, to which its port 53 is redirected."""
+    """The DNS server's UDP and TCP sockets at 127.0.0.11 inside one task's network namespace.
+
+    They are bound to arbitrary ports, to which an nftables table redirects the task's queries for port 53.
+    """
 
     udp: socket.socket
     tcp: socket.socket
@@ -50,16 +53,22 @@ class ResolverSockets:
         self.tcp.close()
 
     def ports(self) -> tuple[int, int]:
-        """Returns the UDP port and the TCP port."""
+        """Returns the numbers of the ports to which the DNS sockets are bound, as (UDP port, TCP port)."""
         return self.udp.getsockname()[1], self.tcp.getsockname()[1]
 
     def ruleset(self) -> Ruleset:
-        """Returns the table that leads to these sockets. In a user namespace, only NAT may rewrite packets."""
+        """Returns the task's nftables table, which redirects DNS queries from port 53 to these sockets.
+
+        In a user namespace the table uses NAT, because the kernel allows no other rewriting of packets there.
+        """
         return task_ruleset(*self.ports(), translate=in_user_namespace())
 
 
 def open_resolver_sockets() -> ResolverSockets:
-    """Binds the DNS sockets in the current namespace. The loopback interface must be up."""
+    """Opens the DNS server's UDP and TCP sockets on free ports of 127.0.0.11 in the current network namespace.
+
+    The loopback interface must be up.
+    """
     with contextlib.ExitStack() as undo:
         udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         undo.callback(udp.close)
@@ -75,24 +84,31 @@ def open_resolver_sockets() -> ResolverSockets:
 
 @dataclass(slots=True)
 class FreshNamespace:
-    """An unassigned namespace with loopback, DNS sockets and the DNS redirect. Its first link may already exist."""
+    """A network namespace that has been prepared for a task, but is not yet assigned to one.
+
+    It has its loopback interface, DNS sockets and DNS redirect. If ``router`` is set, the namespace is also already
+    linked to that network's router.
+    """
 
     fd: int
     link: NetlinkSocket
     sockets: ResolverSockets
     router: Router | None = None
-    #: The index of the link in ``router``.
+    #: The interface index of the router's end of that link, or 0 if the namespace is not linked.
     spare: int = 0
 
     def close(self) -> None:
-        """Releases the namespace and its sockets."""
+        """Discards the namespace by closing all its descriptors, including the DNS sockets."""
         if self.router is not None:
             self.router.expect_link_removal(self.spare)
         self.release()
         self.sockets.close()
 
     def prelink(self, router: Router, namespaces: netns.Namespaces) -> None:
-        """Creates the first link for a future task on the router's network."""
+        """Connects this pooled namespace to a network's router in advance, by creating its eth0 link.
+
+        A future task on that network then does not have to wait for the link to be created.
+        """
         self.spare = router.link_spare(TaskLinkEnd(FIRST_LINK, _FIRST_INDEX, self.fd))
         self.router = router
         if router.has_ipv6:
@@ -103,13 +119,16 @@ class FreshNamespace:
         router.activate_link(self.spare)
 
     def release(self) -> None:
-        """Closes the descriptors that are only needed while attaching."""
+        """Closes the namespace descriptor and the netlink socket, which are only needed while attaching a task.
+
+        The DNS sockets stay open.
+        """
         self.link.close()
         os.close(self.fd)
 
 
 def create_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
-    """Creates a namespace that is ready for its links."""
+    """Creates a network namespace for a task, with loopback, DNS sockets and the DNS redirect, but no other links."""
     with contextlib.ExitStack() as undo, namespaces.inside_new() as fd:
         link = NetlinkSocket(NETLINK_ROUTE)
         undo.callback(link.close)
@@ -132,20 +151,23 @@ def create_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
 
 
 class NamespacePool:
-    """Namespaces created ahead of time while the process is idle.
+    """A pool of task network namespaces, created ahead of time while the process is idle so that tasks start faster.
 
-    Only file descriptors refer to them, so they disappear with the process. Some are linked to the most recently used
-    networks in advance, because creating a veth pair takes a third of the time of an attach.
+    Only file descriptors refer to the namespaces, so they disappear with the process. Some are linked to the most
+    recently used networks in advance, because creating a veth pair takes a third of the time of an attach.
     """
 
     def __init__(self, namespaces: netns.Namespaces) -> None:
         self._namespaces = namespaces
         self._plain: deque[FreshNamespace] = deque()
-        #: By network ID, with the most recently used network last.
+        #: Each network's router and prelinked namespaces, by network ID. The most recently used network is last.
         self._linked: dict[str, tuple[Router, deque[FreshNamespace]]] = {}
 
     def mark_used(self, router: Router) -> None:
-        """Marks a network as recently used, so that the pool links namespaces to it."""
+        """Marks a network as recently used, so that the pool keeps namespaces that are already linked to its router.
+
+        If too many networks are marked, the namespaces of the least recently used network are discarded.
+        """
         if not router.supports_prelinking:
             return
         network_id = router.network.id
@@ -155,20 +177,23 @@ class NamespacePool:
             self.discard(least_recent)
 
     def discard(self, network_id: str) -> None:
-        """Discards the namespaces that are linked to a network."""
+        """Closes the pooled namespaces that are linked to a network, and stops preparing more for that network."""
         if network_id in self._linked:
             _, linked = self._linked.pop(network_id)
             _close_all(linked)
 
     def take(self, network_id: str = "") -> FreshNamespace:
-        """Returns a namespace, preferably one that is linked to the network. Creates one if the pool is empty."""
+        """Takes a namespace out of the pool for a new task, preferring one that is already linked to the network.
+
+        If the pool is empty, a new namespace is created.
+        """
         _, linked = self._linked.get(network_id, (None, None))
         if linked:
             return linked.popleft()
         return self._plain.popleft() if self._plain else create_namespace(self._namespaces)
 
     def refill_one(self) -> bool:
-        """Adds one namespace. Returns False if the pool was already full."""
+        """Creates one namespace and adds it to the pool. Returns False if the pool was already full."""
         if len(self._plain) < limits.POOL_SIZE:
             self._plain.append(create_namespace(self._namespaces))
             return True
@@ -185,7 +210,7 @@ class NamespacePool:
         return False
 
     def close(self) -> None:
-        """Releases all namespaces."""
+        """Closes all namespaces in the pool."""
         for network_id in list(self._linked):
             self.discard(network_id)
         _close_all(self._plain)
@@ -198,9 +223,10 @@ def _close_all(ready: deque[FreshNamespace]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class InterfaceAddress:
-    """An address on a task's interface. ``is_default`` is set if the interface has the family's default route.
+    """One IP address of a task's interface, with the subnet and gateway that determine its routes.
 
-    ``lan_gateway`` is None on a routed network. On a direct network it is the LAN's gateway, or b"" if there is none.
+    ``is_default`` is set if the interface has the task's default route for this address family. ``lan_gateway`` is None
+    on a routed network. On a direct (macvlan or ipvlan) network it is the LAN's gateway, or b"" if there is none.
     """
 
     address: bytes
@@ -217,20 +243,30 @@ class InterfaceAddress:
 
     @property
     def gateway(self) -> bytes:
-        """The next hop, or b"" if there is none. On a routed network it exists only as a static neighbour entry."""
+        """The address of the interface's next hop, or b"" if there is none.
+
+        On a direct network, this is the LAN's gateway. On a routed network, it is a fixed link-local address that
+        exists only as a static neighbour entry.
+        """
         if self.lan_gateway is not None:
             return self.lan_gateway
         return _gateway(self.family)
 
     @property
     def prefix_length(self) -> int:
-        """The prefix length on the link: a single address on a routed network, the subnet on a direct network."""
+        """The prefix length with which the address is assigned to the interface.
+
+        It is /32 or /128 on a routed network, and that of the subnet on a direct (macvlan or ipvlan) network.
+        """
         return self.family.bits if self.lan_gateway is None else self.subnet.prefix_length
 
 
 @dataclass(frozen=True, slots=True)
 class InterfacePlan:
-    """A task's interface, with one address for each family of its network."""
+    """The desired configuration of one interface of a task, with an address for each family of its network.
+
+    ``position`` is the network's position among the task's networks, starting at 0.
+    """
 
     position: int
     assignments: tuple[InterfaceAddress, ...]
@@ -242,17 +278,17 @@ class InterfacePlan:
 
     @property
     def index(self) -> int:
-        """The link index inside the task."""
+        """The interface index of this link inside the task's namespace."""
         return _FIRST_INDEX + self.position
 
     @property
     def addresses(self) -> tuple[bytes, ...]:
-        """The packed addresses. On a macvlan network, the first one determines the MAC."""
+        """The interface's IP addresses as packed bytes. On a macvlan network, the first address determines the MAC."""
         return tuple(assignment.address for assignment in self.assignments)
 
     @property
     def next_hops(self) -> list[rt.Neighbour]:
-        """The neighbour entries that the interface needs."""
+        """The static neighbour entries for the interface's gateway, one per family. A direct network needs none."""
         return [
             _next_hop(self.index, assignment.family)
             for assignment in self.assignments
@@ -261,7 +297,7 @@ class InterfacePlan:
 
 
 def _gateway(family: Family) -> bytes:
-    """Returns the router's address as seen from any task."""
+    """Returns the link-local address that every task uses as its next hop to a router."""
     return limits.GATEWAY_ADDRESS if family is IPV4 else limits.GATEWAY_ADDRESS6
 
 
@@ -270,9 +306,10 @@ def _next_hop(index: int, family: Family) -> rt.Neighbour:
 
 
 def enable_ipv6(plan: Sequence[InterfacePlan]) -> None:
-    """Enables IPv6, without autoconfiguration, on the current namespace's links that need it.
+    """Enables IPv6, without autoconfiguration, on the task's interfaces that have an IPv6 address in ``plan``.
 
-    Links on a direct network also get a link-local address for neighbour discovery.
+    The caller must be inside the task's namespace. Links on a direct network also get a link-local address for
+    neighbour discovery.
     """
     for interface in plan:
         for assignment in interface.assignments:
@@ -288,7 +325,7 @@ def _enable_ipv6_on(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_
 
 
 def configure_requests(plan: Sequence[InterfacePlan], *, prelinked: bool = False) -> list[Request]:
-    """Returns the requests that configure a task's addresses, next hops and routes once its links exist.
+    """Returns the netlink requests that configure a task's addresses, next hops and routes once its links exist.
 
     If ``prelinked`` is set, the first link is already up and has its next hop.
 
@@ -310,7 +347,7 @@ def configure_requests(plan: Sequence[InterfacePlan], *, prelinked: bool = False
 
 
 def rule_removal_requests(plan: Sequence[InterfacePlan]) -> list[Request]:
-    """Returns the requests that delete a task's routing rules."""
+    """Returns the netlink requests that delete the policy routing rules of a task with these interfaces."""
     return [rt.delete_rule(family, rule.priority) for family in families(plan) for rule in _desired_rules(plan, family)]
 
 
@@ -356,19 +393,25 @@ def desired_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
 
 
 def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[InterfacePlan]) -> None:
-    """Installs the routes of a running task. A damaged namespace is left to the next reconciliation."""
+    """Adds or replaces the routes in a running task's namespace, for example after its network gained a subnet.
+
+    Errors are ignored, because the next reconciliation repairs a damaged namespace.
+    """
     with contextlib.suppress(KernelError, OSError), namespaces.open_rtnetlink(path) as link:
         link.execute([rt.replace_route(route) for route in desired_routes(plan)])
 
 
 def uses_tunnel(namespaces: netns.Namespaces, path: str, link_count: int, servers: Sequence[str]) -> bool:
-    """Returns whether a task routes the internet, or one of these addresses, through a link that it has made itself.
+    """Returns whether a task sends its internet or DNS traffic through a tunnel of its own, such as a VPN.
+
+    That is the case if the task's route to the internet, or to one of ``servers``, uses a link that orch did not
+    create. The result is also True if the task's namespace cannot be inspected.
 
     Args:
-        namespaces: enters the task's namespace.
-        path: where that is mounted.
-        link_count: how many links orch has given the task.
-        servers: IPv4 or IPv6 addresses, with or without a zone ID.
+        namespaces: Used to enter the task's namespace.
+        path: The mount point of the task's namespace.
+        link_count: How many links orch has given the task.
+        servers: The IPv4 or IPv6 addresses of name servers, with or without a zone ID.
     """
     no_route = 0
     own = (no_route, _LOOPBACK_INDEX, *range(_FIRST_INDEX, _FIRST_INDEX + link_count))
@@ -377,11 +420,11 @@ def uses_tunnel(namespaces: netns.Namespaces, path: str, link_count: int, server
         with namespaces.open_rtnetlink(path) as link:
             return any(rt.outgoing_link(link, address) not in own for address in addresses)
     except KernelError:
-        return True  # In doubt, nothing goes around it.
+        return True  # assume a tunnel if in doubt, so that no DNS query bypasses it
 
 
 def missing_configuration(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:
-    """Describes the addresses, routes, next hops and rules that are missing from a task's namespace."""
+    """Returns a description of each address, route, next hop and routing rule that a task's namespace lacks."""
     return [text for family in families(plan) for text in _missing_in_family(link, plan, family)]
 
 
@@ -413,13 +456,16 @@ def _missing_in_family(link: NetlinkSocket, plan: Sequence[InterfacePlan], famil
 
 
 def links_down_or_missing(links: Mapping[str, rt.Link], plan: Sequence[InterfacePlan]) -> list[InterfacePlan]:
-    """Returns the interfaces that are missing or down."""
+    """Returns the interfaces in a task's ``plan`` that are missing from its actual ``links``, or are down."""
     up = {interface.index for interface in links.values() if interface.is_up}
     return [interface for interface in plan if interface.index not in up]
 
 
 class TaskNamespaceHandle:
-    """Netlink sockets in a task's namespace, opened for repairs."""
+    """An rtnetlink socket and an nftables socket in a task's network namespace, opened to repair or change it.
+
+    `close` also closes the namespace descriptor ``fd``.
+    """
 
     def __init__(self, namespaces: netns.Namespaces, fd: int) -> None:
         self.fd = fd
@@ -438,5 +484,5 @@ class TaskNamespaceHandle:
         os.close(self.fd)
 
     def repair_resolver(self, sockets: ResolverSockets) -> list[str]:
-        """Restores the redirect to the DNS server's sockets."""
+        """Restores the nftables rules that redirect the task's DNS queries to ``sockets``. Returns the repairs."""
         return repair_ruleset(self.nftables, sockets.ruleset())

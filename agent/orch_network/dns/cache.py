@@ -10,13 +10,17 @@ from orch_network.dns.message import Query
 from orch_network.dns.zone import Zone
 
 _MAX_ENTRIES = 256
-#: Enough for the longest name plus an EDNS record.
+#: The size of the largest query that is cached. It is enough for the longest name plus an EDNS record.
 _MAX_QUERY_BYTES = 300
 
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """A response without its ID. Round-robin records are stored twice, so that every rotation is a single slice."""
+    """A cached DNS response without its message ID, split into the parts before, of and after the address records.
+
+    ``records`` contains the round-robin records twice in a row, so that every rotation of them is a single slice. If
+    there is nothing to rotate, ``head`` contains the whole response.
+    """
 
     outcome: str
     head: bytes
@@ -27,7 +31,10 @@ class _Answer:
 
 
 class DnsCache:
-    """The cached responses of one task, keyed by the query bytes without the ID."""
+    """The cache of encoded DNS responses for one task, keyed by the bytes of the query without its message ID.
+
+    The cache is cleared whenever one of the task's zones changes.
+    """
 
     def __init__(self, zones: Sequence[Zone]) -> None:
         self._zones = zones
@@ -35,7 +42,10 @@ class DnsCache:
         self._version = 0
 
     def find(self, data: bytes, rotation: int) -> tuple[bytes, str] | None:
-        """Returns the cached response and its outcome, or None. ``rotation`` selects the first address."""
+        """Returns the cached response to the raw query ``data`` and its outcome label, or None on a cache miss.
+
+        The response gets the query's ID. ``rotation`` selects which address comes first, for round-robin DNS.
+        """
         # Versions only grow, so a change of any zone changes the sum.
         version = sum([zone.version for zone in self._zones])
         if self._version != version:

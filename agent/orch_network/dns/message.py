@@ -26,16 +26,17 @@ MIN_UDP_BYTES = 512
 #: The advertised EDNS payload size, which avoids fragmentation on any path.
 EDNS_UDP_BYTES = 1232
 _MAX_UDP_BYTES = 65_507
-#: Where the search for a query's EDNS record ends, which limits its cost. Two names of full length fit before it.
+#: The offset at which the search for a query's EDNS record stops, to limit its cost. Two names of the maximum length
+#: fit before this offset.
 _LAST_RECORD_OFFSET = 600
 _FLAG_QR = 0x8000  # a response
 _FLAG_AA = 0x0400  # authoritative
 _FLAG_TC = 0x0200  # truncated
 _FLAG_RD = 0x0100  # recursion desired
 _FLAG_RA = 0x0080  # recursion available
-#: The ID, the flags, and the number of records in each of the four sections.
+#: The message header: the ID, the flags, and the number of records in each of the four sections.
 _HEADER = struct.Struct(">HHHHHH")
-#: What follows a record's name: type, class, TTL and the length of the data.
+#: The fields that follow a record's name: type, class, TTL and the length of the data.
 _RECORD = struct.Struct(">HHIH")
 _HEX_DIGITS = frozenset("0123456789abcdef")
 _POINTER_TO_QUESTION = b"\xc0\x0c"
@@ -53,23 +54,23 @@ class Query:
     id: int
     #: The name in lower case, without the trailing dot.
     name: str
-    #: QTYPE.
+    #: The requested record type (QTYPE), such as `TYPE_A`.
     kind: int
     klass: int
     #: The original question section, so that the response preserves its letter case.
     question: bytes
-    #: The RD bit.
+    #: Whether the client has set the RD (recursion desired) bit.
     recursion_desired: bool
-    #: 0 for a standard query.
+    #: The kind of operation, which is 0 for a standard query.
     opcode: int
     #: The maximum size of a UDP response.
     udp_limit_bytes: int
-    #: None without EDNS.
+    #: The client's EDNS version, or None if the query has no EDNS record.
     edns_version: int | None
 
 
 def parse_query(data: bytes) -> Query:
-    """Parses a query, or raises MalformedMessage."""
+    """Parses a DNS query from its wire format, or raises MalformedMessage."""
     if len(data) < _HEADER.size:
         raise MalformedMessage("shorter than a header")
     number, flags, questions, answers, authorities, additional = _HEADER.unpack_from(data)
@@ -99,7 +100,7 @@ def parse_query(data: bytes) -> Query:
 
 
 def _read_plain_name(data: bytes, offset: int) -> tuple[list[bytes], int]:
-    """Returns the labels of an uncompressed name and the offset after it."""
+    """Parses the uncompressed DNS name at ``offset``, and returns its labels and the offset after the name."""
     labels: list[bytes] = []
     start = offset
     while True:
@@ -120,7 +121,10 @@ def _read_plain_name(data: bytes, offset: int) -> tuple[list[bytes], int]:
 
 
 def _find_edns(data: bytes, offset: int, records: int) -> tuple[int, int | None]:
-    """Returns the EDNS payload size and version from the records after the question."""
+    """Finds the EDNS (OPT) record after a query's question, and returns its UDP payload size and EDNS version.
+
+    Returns (512, None) if the query has no such record.
+    """
     for _ in range(records):
         offset = _skip_name(data, offset)
         if offset + _RECORD.size > len(data):
@@ -130,7 +134,7 @@ def _find_edns(data: bytes, offset: int, records: int) -> tuple[int, int | None]
         if offset > len(data):
             raise MalformedMessage("a record's data is truncated")
         if kind == TYPE_OPT:
-            # This record has the size in place of its class, and the version in its TTL (RFC 6891, 6.1).
+            # An OPT record stores the payload size in its class field, and the version in its TTL (RFC 6891, 6.1).
             return max(MIN_UDP_BYTES, min(klass, _MAX_UDP_BYTES)), ttl >> 16 & 0xFF
     return MIN_UDP_BYTES, None
 
@@ -173,7 +177,7 @@ def build_answer(query: Query, rcode: int, records: Records | None = None, *, li
     limit = query.udp_limit_bytes if limit_bytes is None else limit_bytes
     tail = b""
     if query.edns_version is not None:
-        # The header has only four bits for the response code. The EDNS record holds the others.
+        # The header has only four bits for the response code, so the EDNS record carries the upper bits.
         tail = b"\0" + struct.pack(">HHBBHH", TYPE_OPT, EDNS_UDP_BYTES, rcode >> 4, 0, 0, 0)
     parts: list[bytes] = []
     extra: list[bytes] = []
@@ -209,7 +213,7 @@ def _fitting(records: Sequence[bytes], room: int) -> list[bytes]:
 
 
 def encode_record(name: bytes, kind: int, data: bytes, ttl_s: int) -> bytes:
-    """Encodes a complete resource record."""
+    """Encodes a DNS resource record of class IN. ``name`` and ``data`` must already be in wire format."""
     return name + _RECORD.pack(kind, CLASS_IN, ttl_s, len(data)) + data
 
 
@@ -227,7 +231,7 @@ def first_record(query: Query, response: bytes) -> tuple[int, int]:
 
 
 def answers_query(data: bytes, query_id: int, question: bytes) -> bool:
-    """Returns whether ``data`` is the response to a query that was sent upstream."""
+    """Returns whether ``data`` is a DNS response with the ID and the question of a query that was sent upstream."""
     if len(data) < _HEADER.size + len(question):
         return False
     number, flags, questions, *_ = _HEADER.unpack_from(data)
@@ -238,17 +242,17 @@ def answers_query(data: bytes, query_id: int, question: bytes) -> bool:
 
 
 def rcode_of(data: bytes) -> int:
-    """Returns the 4-bit response code of a message of at least 12 bytes."""
+    """Returns the 4-bit response code from the header of a DNS message, which must have at least 12 bytes."""
     return data[3] & 15
 
 
 def is_truncated(data: bytes) -> bool:
-    """Returns whether TC is set in a message of at least 12 bytes."""
+    """Returns whether a DNS message has the TC (truncated) flag. The message must have at least 12 bytes."""
     return bool(data[2] & 2)
 
 
 def with_id(data: bytes, number: int) -> bytes:
-    """Returns a copy of the message with a new ID."""
+    """Returns a copy of an encoded DNS message whose message ID is replaced by ``number``."""
     return number.to_bytes(2, "big") + data[2:]
 
 
@@ -265,7 +269,10 @@ def encode_name(name: str) -> bytes:
 
 
 def reverse_address(name: str) -> bytes | None:
-    """Returns the address for a name under in-addr.arpa or ip6.arpa (RFC 3596, 2.5), or None for other names."""
+    """Returns the packed IP address that a reverse DNS name encodes, or None if it is not such a name.
+
+    Reverse names end in in-addr.arpa or ip6.arpa (RFC 3596, 2.5).
+    """
     labels = name.split(".")
     if len(labels) == 34 and labels[32:] == ["ip6", "arpa"]:
         digits = "".join(reversed(labels[:32]))

@@ -23,16 +23,21 @@ from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.shares import Asker, FairShares
 from orch_network.dns.upstream import Outcome, Upstream, UpstreamServers
 
-#: Once a stack has had this many datagrams read in an iteration of the loop, each of its other tasks gets only one.
+#: The number of UDP queries that are read for one stack in one iteration of the event loop. Once a stack has used up
+#: this budget, only one query is read from each of its remaining tasks.
 _UDP_BURST = 32
 _QUERY_BYTES = 65_535
-#: The largest query over TCP.
+#: The size of the largest query that is accepted over TCP.
 _TCP_QUERY_BYTES = 8 * 1024
 
 
 @dataclass(slots=True)
 class DnsView:
-    """The zones that a task can see, in search order, and where its other queries are forwarded."""
+    """The DNS configuration of one task: the zones that it can see, and where its other queries are forwarded.
+
+    ``zones`` are in search order. ``may_forward`` says whether the task may use the node's name servers, which it may
+    not if all its networks are internal.
+    """
 
     task_id: str
     zones: Sequence[zone.Zone]
@@ -41,7 +46,7 @@ class DnsView:
     own_servers: tuple[str, ...]
     #: Opens a socket in the task's namespace.
     open_socket: Callable[[int, int], socket.socket]
-    #: Returns whether the task has a tunnel that queries to these servers must take.
+    #: Returns whether the task has its own tunnel, such as a VPN, that queries to these servers must go through.
     uses_tunnel: Callable[[Sequence[str]], bool]
     stack_id: str = ""
     cache: DnsCache = field(init=False)
@@ -51,7 +56,7 @@ class DnsView:
 
     @property
     def asker(self) -> Asker:
-        """Whose share of the node's limits the task uses."""
+        """The task and its stack, against which its queries and connections count when the node's limits are shared."""
         return Asker(self.stack_id, self.task_id)
 
 
@@ -67,7 +72,7 @@ class _LocalAnswer:
     response: bytes
     #: The label for the query counter.
     outcome: str
-    #: The number of records that take turns at being the first.
+    #: The number of address records in the response that are rotated for round-robin DNS.
     round_robin_count: int = 1
     is_cacheable: bool = True
 
@@ -87,19 +92,19 @@ class DnsServer:
         self.tcp_connections = FairShares(limits.DNS_MAX_TCP, limits.DNS_MAX_TCP_PER_TASK)
 
     def serve(self, view: DnsView, sockets: ResolverSockets) -> None:
-        """Starts serving a task and takes ownership of its sockets."""
+        """Starts answering the DNS queries that arrive on a task's sockets, and takes ownership of the sockets."""
         served = _TaskState(view, sockets)
         self._served[view.task_id] = served
         self._loop.watch(sockets.udp.fileno(), lambda _events: self._on_udp(served))
         self._loop.watch(sockets.tcp.fileno(), lambda _events: self._on_accept(served))
 
     def sockets_of(self, task_id: str) -> ResolverSockets | None:
-        """Returns a task's sockets, or None if the task is not being served."""
+        """Returns a task's DNS sockets, or None if this server is not answering the task's queries."""
         served = self._served.get(task_id)
         return served.sockets if served is not None else None
 
     def stop(self, task_id: str) -> None:
-        """Stops serving a task and closes its sockets, which releases its namespace."""
+        """Stops answering a task's DNS queries, and closes its sockets, which keep its namespace alive."""
         served = self._served.pop(task_id, None)
         if served is None:
             return
@@ -156,7 +161,11 @@ class DnsServer:
 
     # ---- answers ---------------------------------------------------------------------------------------------------
     def answer(self, view: DnsView, data: bytes, send: Callable[[bytes], None], *, over_tcp: bool) -> None:
-        """Answers a query. ``send`` is called at most once, immediately or after the query has been forwarded."""
+        """Answers one DNS query from the task's zones, or forwards it to the upstream servers if the name is not local.
+
+        ``send`` is called with the response at most once, either immediately or when the forwarding has finished. A
+        malformed query gets no response.
+        """
         try:
             query = message.parse_query(data)
         except message.MalformedMessage:
@@ -166,7 +175,7 @@ class DnsServer:
         local = self._answer_locally(view, query, limit)
         if local is not None:
             self._counters.dns(local.outcome)
-            if local.is_cacheable and not over_tcp:  # a response over TCP may be too large for UDP
+            if local.is_cacheable and not over_tcp:  # only UDP is cached, as a TCP response may be too large
                 view.cache.put(query, data, local.response, local.outcome, local.round_robin_count)
             send(local.response)
             return
@@ -178,7 +187,8 @@ class DnsServer:
             else:
                 is_unknown = message.rcode_of(response) == message.NXDOMAIN
             if is_unknown and "." not in query.name:
-                # A task may get this name at any moment. Without an SOA record, nobody caches the answer (RFC 2308, 5).
+                # A task may get this single-label name at any moment. Replace the upstream answer with one that has no
+                # SOA record, so that clients do not cache it (RFC 2308, 5).
                 response = message.build_answer(query, message.NXDOMAIN, limit_bytes=limit)
             send(response or message.build_answer(query, message.SERVFAIL, limit_bytes=limit))
 
@@ -194,12 +204,16 @@ class DnsServer:
         servers = self._upstream.servers
         if not (servers and view.uses_tunnel(servers)):
             return UpstreamServers(servers)
-        # Inside the task, a loopback address is not the node's resolver.
+        # The query must be sent from inside the task's namespace, where a loopback address does not reach the node's
+        # resolver.
         reachable = tuple(server for server in servers if not server.startswith(("127.", "::1")))
         return UpstreamServers(reachable, view.open_socket)
 
     def _answer_locally(self, view: DnsView, query: Query, limit: int | None) -> _LocalAnswer | None:
-        """Answers a query from the task's zones. Returns None if the name is not local."""
+        """Builds the response to a query from the task's zones, or an error response if the query is unsupported.
+
+        Returns None if the name is not in any of the zones, so that the query must be forwarded.
+        """
         rcode = _error_rcode(query)
         if rcode:
             return _LocalAnswer(message.build_answer(query, rcode, limit_bytes=limit), "refused", is_cacheable=False)
@@ -226,7 +240,10 @@ class DnsServer:
 
     @staticmethod
     def _answer_srv(view: DnsView, query: Query, limit: int | None) -> _LocalAnswer | None:
-        """Answers ``_PORT._PROTOCOL.SERVICE``. Unknown port names and services without tasks yield NXDOMAIN."""
+        """Builds the response to a query for an SRV name, ``_PORT._PROTOCOL.SERVICE``, from the task's zones.
+
+        Returns None if the service is unknown. An unknown port name, or a service without healthy tasks, gets NXDOMAIN.
+        """
         found = zone.srv_targets(view.zones, query.name, view.stack_id)
         if found is None:
             return None
@@ -254,7 +271,11 @@ def _error_rcode(query: Query) -> int:
 
 
 class _TcpConnection:
-    """A TCP client. Responses are sent in the order in which they become ready (RFC 7766, 6.2.1.1)."""
+    """A task's TCP connection to the DNS server.
+
+    Responses are sent in the order in which they become ready, which may differ from the order of the queries (RFC
+    7766, 6.2.1.1).
+    """
 
     def __init__(self, resolver: DnsServer, loop: Loop, served: _TaskState, client: socket.socket) -> None:
         self._resolver = resolver
@@ -288,12 +309,18 @@ class _TcpConnection:
             self.close()
 
     def _missing_bytes(self) -> int:
-        """Returns how much is missing of the next query's length, or else of that query."""
+        """Returns how many more bytes must be read from the TCP connection to complete the next DNS query.
+
+        While the query's two-byte length prefix is incomplete, only the rest of that prefix is counted.
+        """
         length = int.from_bytes(self._received[:2], "big") if len(self._received) >= 2 else 0
         return 2 + length - len(self._received)
 
     def _on_ready(self, _events: int) -> None:
-        """Reads at most one query, so that a long pipeline does not hold up other clients."""
+        """Reads from the TCP connection, and answers the query once it is complete.
+
+        Each call reads at most one query, so that a client which pipelines many queries cannot starve other clients.
+        """
         try:
             chunk = self._socket.recv(self._missing_bytes())
         except BlockingIOError:

@@ -1,6 +1,7 @@
-"""Divides a limit of the node among its stacks, and each stack's part among its tasks.
+"""Shares a node-wide DNS limit, such as the number of queries in flight, fairly among stacks and their tasks.
 
-Anyone may use what is free. At the limit, whoever holds the most gives way. Tasks without a stack count as one stack.
+While capacity is free, any task may use it. Once the limit is reached, the stack or task that uses the most is
+preempted to make room. Tasks without a stack count as one stack.
 """
 
 from __future__ import annotations
@@ -11,25 +12,34 @@ from typing import NamedTuple
 
 
 class Asker(NamedTuple):
-    """The task that a query or a connection comes from."""
+    """Identifies the task, and its stack, that a DNS query or connection comes from."""
 
     stack_id: str
     task_id: str
 
 
 class FairShares:
-    """The permits under one limit. Each is known by the function that ends its use, which must call `release`."""
+    """A pool of permits that shares a concurrency limit fairly among stacks, and within each stack among its tasks.
+
+    A permit represents one forwarded DNS query or one TCP connection. It is identified by the callback that aborts that
+    query or connection, and this callback must call `release`.
+    """
 
     def __init__(self, limit: int, limit_per_task: int) -> None:
         self.used = 0
         self._limit = limit
         self._limit_per_task = limit_per_task
         self._used_by_stack: Counter[str] = Counter()
-        #: By stack and task, oldest first.
+        #: The callbacks of the permits in use, by stack ID and then task ID, oldest first.
         self._permits: dict[str, dict[str, list[Callable[[], None]]]] = {}
 
     def make_room(self, asker: Asker) -> bool:
-        """Returns whether a task may take a permit. That may end the oldest use of another task."""
+        """Returns whether a task may take another permit, preempting another task if the node's limit has been reached.
+
+        Preemption aborts the oldest query or connection of the busiest task in the busiest stack. If the asking stack
+        already has its fair share, the busiest task of that same stack is preempted instead. Returns False if the
+        asking task has reached the limit per task, or already has its fair share.
+        """
         own_tasks = self._permits.get(asker.stack_id, {})
         own = len(own_tasks.get(asker.task_id, ()))
         if own >= self._limit_per_task:
@@ -40,7 +50,7 @@ class FairShares:
         if _gives_way(most, self._used_by_stack[asker.stack_id]):
             permits = max(self._permits[stack_id].values(), key=len)
         else:
-            # The asker's stack has its share, so the permit must come from one of its own tasks.
+            # The asking stack already has its fair share, so the permit must come from one of its own tasks.
             permits = max(own_tasks.values(), key=len)
             if not _gives_way(len(permits), own):
                 return False
@@ -49,13 +59,16 @@ class FairShares:
         return True
 
     def take(self, asker: Asker, end: Callable[[], None]) -> None:
-        """Takes a permit after `make_room`."""
+        """Records that a task uses a permit, after `make_room` has allowed it.
+
+        ``end`` is the callback that aborts the query or connection if the permit is preempted.
+        """
         self.used += 1
         self._used_by_stack[asker.stack_id] += 1
         self._permits.setdefault(asker.stack_id, {}).setdefault(asker.task_id, []).append(end)
 
     def release(self, asker: Asker, end: Callable[[], None]) -> None:
-        """Frees a permit."""
+        """Returns a task's permit to the pool. ``end`` is the callback that was passed to `take`."""
         self.used -= 1
         self._used_by_stack[asker.stack_id] -= 1
         tasks = self._permits[asker.stack_id]
@@ -67,5 +80,9 @@ class FairShares:
 
 
 def _gives_way(holder_count: int, asker_count: int) -> bool:
-    """With a difference of only one, two busy holders would keep ending each other's queries."""
+    """Returns whether a stack or task with ``holder_count`` permits must give one up to a rival with ``asker_count``.
+
+    It must if the rival has no permits, or at least two fewer. If a difference of one were enough, two busy tasks would
+    keep aborting each other's queries.
+    """
     return asker_count == 0 or holder_count > asker_count + 1

@@ -27,7 +27,7 @@ from orch_network.errors import InvalidRequest
 
 
 class Outcome(StrEnum):
-    """What became of a query for an external name. The values are labels of the query counter."""
+    """The result of forwarding a DNS query to the upstream servers. The values are labels of the query counter."""
 
     FORWARDED = "forwarded"
     FORWARDED_FAILURE = "forwarded_failure"
@@ -36,7 +36,8 @@ class Outcome(StrEnum):
     NO_UPSTREAM = "no_upstream"
 
 
-#: Called once with the response (carrying the client's ID) or None, and the outcome.
+#: The callback for a forwarded query. It is called once, with the response (which carries the client's ID) or None, and
+#: with the outcome.
 Reply = Callable[[bytes | None, Outcome], None]
 _REREAD_EVERY_S = 5.0
 _DNS_PORT = 53
@@ -58,14 +59,17 @@ def parse_resolv_conf(text: str) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class UpstreamServers:
-    """Server addresses, and a factory for sockets that can reach them."""
+    """The upstream DNS servers for a query, and a function that opens sockets in the namespace that reaches them."""
 
     addresses: tuple[str, ...]
     open_socket: Callable[[int, int], socket.socket] = socket.socket
 
 
 class Upstream:
-    """The DNS forwarder. It reloads resolv.conf when the file changes."""
+    """The forwarder that sends queries for external names to upstream DNS servers.
+
+    It reads the node's name servers from resolv.conf, and reloads that file when it changes.
+    """
 
     def __init__(self, loop: Loop, resolv_conf: str, port: int = _DNS_PORT) -> None:
         self._loop = loop
@@ -78,7 +82,10 @@ class Upstream:
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """The node's current name servers."""
+        """The addresses of the name servers in the node's resolv.conf.
+
+        The file is checked for changes at most every 5 s.
+        """
         if time.monotonic() < self._reread_at_s:
             return self._servers
         self._reread_at_s = time.monotonic() + _REREAD_EVERY_S
@@ -97,7 +104,10 @@ class Upstream:
     def forward(
         self, asker: Asker, servers: UpstreamServers, query: Query, data: bytes, reply: Reply, *, over_tcp: bool
     ) -> None:
-        """Forwards a query. ``reply`` is called immediately if there are no servers or too many queries in flight."""
+        """Forwards a query to the upstream servers, and calls ``reply`` with the response and the outcome.
+
+        ``reply`` is called immediately, without a response, if there are no servers or too many queries are in flight.
+        """
         if not servers.addresses:
             reply(None, Outcome.NO_UPSTREAM)
             return
@@ -123,7 +133,7 @@ class _TcpBuffers:
 
 
 class _Exchange:
-    """A forwarded query, which is sent to one server after another."""
+    """One forwarded DNS query, which is sent to each upstream server in turn until a server gives a usable answer."""
 
     def __init__(
         self,
@@ -151,7 +161,10 @@ class _Exchange:
         self._tcp = _TcpBuffers(b"", bytearray())
 
     def start(self) -> None:
-        """Tries the next server, or gives up if none is left."""
+        """Sends the query to the next upstream server, abandoning any attempt in progress.
+
+        If no server is left, it replies with the last error response that a server gave, or else reports a timeout.
+        """
         self._close()
         if not self._servers:
             if self._fallback is not None:
@@ -177,7 +190,7 @@ class _Exchange:
             self.start()
 
     def give_way(self) -> None:
-        """Fails the query, because another task needs its permit."""
+        """Aborts the forwarded query with the outcome OVERLOAD, to make room for another task's query."""
         self._close()
         self._reply(None, Outcome.OVERLOAD)
 
@@ -197,7 +210,7 @@ class _Exchange:
         except BlockingIOError:
             return
         except OSError:
-            # Usually ECONNREFUSED.
+            # The error is usually ECONNREFUSED, so try the next server.
             self.start()
             return
         self._handle_response(data)
@@ -219,13 +232,13 @@ class _Exchange:
             return
         received = self._tcp.received
         received += chunk
-        end = 2 + int.from_bytes(received[:2], "big")  # a message begins with its length
+        end = 2 + int.from_bytes(received[:2], "big")  # over TCP, a message has a two-byte length prefix
         if len(received) >= end:
             answer = bytes(received[2:end])
             if message.answers_query(answer, self._id, self._query.question):
                 self._handle_response(answer)
             else:
-                self.start()  # only one response is read per connection
+                self.start()  # try the next server, because only one response is read per connection
         elif not chunk:
             self.start()
 
@@ -233,7 +246,7 @@ class _Exchange:
         if not message.answers_query(data, self._id, self._query.question):
             return  # unrelated packet: keep waiting until the timeout
         if message.rcode_of(data) in (message.SERVFAIL, message.REFUSED, message.NOTIMP):
-            self._fallback = data  # the client gets it if no other server does better
+            self._fallback = data  # the client gets this error if no other server gives a better answer
             self.start()
             return
         self._close()

@@ -11,8 +11,9 @@ A service called ``web`` has these names::
 
 The names of a slot and of a task resolve before the task is healthy, unless a healthy task has the same name.
 
-If a name exists in the task's own stack, services of other stacks are omitted from the answer. A guest, which is
-a service on a network that is only shared with it, answers other stacks last and only for its `guest_names`.
+A name is looked up in three scopes, and the first scope that has the name supplies the whole answer: the services of
+the asking task's own stack, then all services that are not guests, and then the guests. A guest is a service on a
+network that is merely shared with its stack. Other stacks can resolve a guest only by its `guest_names`.
 """
 
 from __future__ import annotations
@@ -25,20 +26,21 @@ from orch_network.addresses import IPV4, IPV6, parse_address
 from orch_network.protocol import Endpoint, Service, difference
 
 _T = TypeVar("_T")
-#: A search covers one scope: a stack, given by its ID, or one of these.
+#: A lookup is limited to one scope of services. A scope is the ID of a stack, `_MEMBERS` for all services that are not
+#: guests, or `_GUESTS`.
 _MEMBERS: Final = ""
 _GUESTS: Final = "(guests)"
 
 
 class Addresses(NamedTuple):
-    """The addresses of a name, by family."""
+    """The packed IPv4 and IPv6 addresses to which a DNS name resolves."""
 
     ipv4: tuple[bytes, ...]
     ipv6: tuple[bytes, ...]
 
 
 class SrvTarget(NamedTuple):
-    """A task that serves a port (RFC 2782)."""
+    """The target of an SRV record (RFC 2782): a port, and the DNS name and addresses of the task that serves it."""
 
     port: int
     name: str
@@ -62,7 +64,10 @@ def _parse_addresses(ipv4: str, ipv6: str, description: str) -> Addresses:
 
 
 class _Task(NamedTuple):
-    """A task in a zone. Comparisons rarely get past the ID."""
+    """A task's entry in the index of a DNS zone.
+
+    The ID is the first field, so that comparing two entries rarely has to look at the other fields.
+    """
 
     task_id: str
     service_id: str
@@ -71,7 +76,10 @@ class _Task(NamedTuple):
 
 
 class _Records:
-    """The records that depend on all tasks of a service. They are built when a query needs them."""
+    """The DNS names of one service, and the address lists that cover all of its tasks.
+
+    The address lists are built when a query first needs them, and then cached.
+    """
 
     def __init__(self, service: Service, suffix: str) -> None:
         self.service = service
@@ -94,24 +102,30 @@ class _Records:
 
 
 class _Match(NamedTuple):
-    """The services that answer for a name, and the form of the name that they have."""
+    """The result of looking up a DNS name in a zone: the matching services, and the key under which they matched.
+
+    The key is either the queried name, or that name without its ``.NETWORK`` suffix.
+    """
 
     key: str
     services: list[_Records]
 
 
 class Zone:
-    """The DNS records of one network. An update indexes only the tasks that have changed."""
+    """The DNS records of the services and tasks on one network.
+
+    When a service is updated, only its changed tasks are indexed again.
+    """
 
     def __init__(self, network_name: str) -> None:
         self._suffix = f".{network_name.lower()}"
-        #: By service ID.
+        #: The records of each service, by service ID.
         self._records: dict[str, _Records] = {}
         #: Service IDs by name, alias and packed VIP. If two services share an alias, the answer includes both.
         self._services: dict[str | bytes, list[str]] = {}
-        #: By slot name, alias and packed address.
+        #: The tasks, by slot name (such as 2.web), alias and packed address.
         self._tasks: dict[str | bytes, list[_Task]] = {}
-        #: Incremented on every change.
+        #: A counter that is incremented on every change, so that caches can tell when they are outdated.
         self.version = 0
 
     def put(self, service: Service) -> None:
@@ -159,16 +173,23 @@ class Zone:
                 self._tasks.setdefault(key, []).append(task)
 
     def _named(self, key: str) -> Collection[str]:
-        """Returns the IDs of the services that have a name or alias."""
+        """Returns the IDs of the services whose name, or one of whose aliases, is ``key``."""
         return self._services.get(key, ())
 
     def _owners(self, key: str) -> Collection[str]:
-        """Returns the IDs of the services that have a name of any kind."""
+        """Returns the IDs of the services to which the DNS name ``key`` refers in any way.
+
+        The name may be a service's name or alias, ``tasks.NAME``, or the slot name or alias of one of its tasks.
+        """
         tasks = [task.service_id for task in self._tasks.get(key, ())]
         return dict.fromkeys((*self._named(key), *self._named(key.removeprefix("tasks.")), *tasks))
 
     def _find(self, owners: Callable[[str], Collection[str]], name: str, scope: str) -> _Match:
-        """Returns the first form of a name for which any services answer, and those services."""
+        """Finds the services in a scope that have a DNS name, trying it as given and then without the network suffix.
+
+        ``owners`` returns the IDs of the services that have a given name. If nothing matches, the result has no
+        services.
+        """
         for key in (name, name.removesuffix(self._suffix)):
             candidates = [self._records[service_id] for service_id in owners(key)]
             found = [records for records in candidates if _answers(records, name, scope)]
@@ -188,7 +209,10 @@ class Zone:
                 yield from map(_addresses_of, endpoints[records.service.id])
 
     def _endpoints(self, key: str | bytes) -> dict[str, list[Endpoint]]:
-        """Returns each service's healthy tasks with a name or address, or else its starting ones."""
+        """Returns the tasks that have the name or address ``key``, grouped by service ID.
+
+        A service's tasks that are still starting are included only if none of its healthy tasks matches.
+        """
         healthy: dict[str, list[Endpoint]] = {}
         starting: dict[str, list[Endpoint]] = {}
         for task in self._tasks.get(key, ()):
@@ -197,28 +221,38 @@ class Zone:
         return starting | healthy
 
     def has_exactly(self, name: str, scope: str) -> bool:
-        """Returns whether a name belongs to a scope as it is, and not as ``NAME.NETWORK``."""
+        """Returns whether a service in ``scope`` has exactly this DNS name, without removing a ``.NETWORK`` suffix."""
         found = self._find(self._owners, name, scope)
         return found.key == name and bool(found.services)
 
     def belongs_to(self, name: str, scope: str) -> bool:
-        """Returns whether a name belongs to a scope. This includes any ``SLOT.NAME`` of its services, even if empty."""
+        """Returns whether a DNS name refers to a service in ``scope`` on this network, or to one of its tasks.
+
+        Any name of the form ``SLOT.SERVICE`` counts, even if that slot has no task.
+        """
         if self._find(self._owners, name, scope).services:
             return True
         slot, _, service_name = name.partition(".")
         return slot.isdecimal() and bool(self._find(self._named, service_name, scope).services)
 
     def lookup(self, name: str, scope: str = _MEMBERS) -> Addresses | None:
-        """Returns the addresses of a lower-case name in a scope, or None."""
+        """Resolves a lower-case DNS name among this network's services in ``scope``. Returns None for an unknown name.
+
+        The name of a slot without a task is known, but has no addresses.
+        """
         found = self._find(self._owners, name, scope)
         matches = list(self._addresses(found.key, found.services))
         if not matches:
-            # A slot that has no task yet is not looked up outside, where the negative answer may be valid for a day.
+            # The name of a slot without a task gets an empty answer instead of being forwarded, because clients might
+            # cache an upstream server's negative answer for a day.
             return Addresses((), ()) if scope != _GUESTS and self.belongs_to(name, scope) else None
         return matches[0] if len(matches) == 1 else _merge(matches)
 
     def srv_targets(self, name: str, scope: str = _MEMBERS) -> tuple[SrvTarget, ...] | None:
-        """Returns the targets of ``_PORT._PROTOCOL.SERVICE`` in a scope, or None."""
+        """Returns the SRV targets for the name ``_PORT._PROTOCOL.SERVICE``, one for each healthy task of the service.
+
+        Returns None if the name is not an SRV name of a service in ``scope``, and no targets if the port is unknown.
+        """
         port, _, rest = name.partition(".")
         protocol, _, service_name = rest.partition(".")
         services = [records.service for records in self._find(self._named, service_name, scope).services]
@@ -236,7 +270,10 @@ class Zone:
         return tuple(targets)
 
     def reverse(self, address: bytes) -> tuple[str, ...]:
-        """Returns the names of an address, if it is in this network."""
+        """Returns the DNS names of the task or VIP that has this address, for a reverse (PTR) lookup.
+
+        The result is empty if nothing on this network has the address.
+        """
         names = {}
         for service_id, tasks in self._endpoints(address).items():
             service = self._records[service_id].service
@@ -265,7 +302,11 @@ def _name_and_aliases(service: Service) -> tuple[str, ...]:
 
 
 def _port_number(service: Service, port: str, protocol: str) -> int:
-    """Resolves a port number or name. Returns 0 if the service has no such port."""
+    """Returns the port number for the port label of an SRV name, which is a number or the name of a service's port.
+
+    Returns 0 if the label is not a valid number and the service has no port of that name, or if the protocol is neither
+    TCP nor UDP.
+    """
     if protocol not in ("tcp", "udp"):
         return 0
     if port.isascii() and port.isdecimal():
@@ -277,7 +318,10 @@ def _port_number(service: Service, port: str, protocol: str) -> int:
 
 
 def _task_name(endpoint: Endpoint, service: Service) -> str:
-    """Returns the DNS name of a task without the network suffix."""
+    """Returns a task's DNS name without the network suffix: ``SLOT.SERVICE``, or else its first alias.
+
+    A task with neither a slot nor an alias gets the name of its service.
+    """
     if endpoint.slot:
         return f"{endpoint.slot}.{service.name}".lower()
     name = endpoint.aliases[0] if endpoint.aliases else service.name
@@ -289,17 +333,21 @@ def _addresses_of(endpoint: Endpoint) -> Addresses:
 
 
 def _task_keys(endpoint: Endpoint, own: Sequence[str]) -> set[str | bytes]:
-    """Returns a task's slot names, aliases and packed addresses. ``own`` are the names of its service."""
+    """Returns the keys under which a zone indexes a task: its ``SLOT.SERVICE`` names, aliases and packed addresses.
+
+    ``own`` has the name and the aliases of the task's service.
+    """
     ipv4, ipv6 = _addresses_of(endpoint)
     slot_names = [f"{endpoint.slot}.{name}" for name in own if endpoint.slot]
     return {*slot_names, *map(str.lower, endpoint.aliases), *ipv4, *ipv6}
 
 
 def guest_names(service: Service, suffix: str) -> frozenset[str]:
-    """Returns the names by which other stacks resolve a guest. ``suffix`` is a dot and the network's name.
+    """Returns the DNS names by which other stacks may resolve a guest, a service on a network that is shared with it.
 
-    They derive from the service's name, which is one of its team's. None of them can be a public host name:
-    it is a single label, or it has an underscore.
+    The names derive from the service's name, which belongs to the service's team. None of them can shadow a public host
+    name, because each either is a single label or contains an underscore. ``suffix`` is a dot followed by the network's
+    name.
     """
     name = service.name.lower()
     if "." in name:
@@ -314,22 +362,33 @@ def guest_names(service: Service, suffix: str) -> frozenset[str]:
 
 
 def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
-    """Returns the first scope that has a name: the task's own stack, all services but guests, or the guests."""
-    for scope in dict.fromkeys((stack_id, _MEMBERS)):  # they are the same for a task without a stack
+    """Returns the scope, or group of services, in which a task's query for a DNS name is resolved.
+
+    This is the task's own stack if that has the name, otherwise all services that are not guests if one of them has the
+    name, and otherwise the guests.
+    """
+    for scope in dict.fromkeys((stack_id, _MEMBERS)):  # these are equal for a task without a stack
         if any(zone.belongs_to(name, scope) for zone in zones):
             return scope
     return _GUESTS
 
 
 def _closest(zones: Sequence[Zone], name: str, scope: str) -> Sequence[Zone]:
-    """Returns the zones that answer. A service named ``db.back`` comes before ``db`` on the network ``back``."""
+    """Returns the zones in which to resolve a name, preferring zones where a service has exactly that name.
+
+    For example, a service named ``db.back`` takes precedence over the service ``db`` on the network ``back``. Without
+    an exact match, all zones are returned.
+    """
     if len(zones) < 2 or "." not in name:
         return zones
     return [zone for zone in zones if zone.has_exactly(name, scope)] or zones
 
 
 def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:
-    """Resolves a name in ``zones`` on behalf of a task in the given stack. Returns None if the name is unknown."""
+    """Resolves a DNS name across the zones of a task's networks, and returns the addresses or None if it is unknown.
+
+    Services in the task's own stack, ``stack_id``, take precedence over services of the same name in other stacks.
+    """
     matches: Addresses | None = None
     scope = _scope(zones, name, stack_id)
     for zone in _closest(zones, name, scope):
@@ -340,7 +399,10 @@ def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | 
 
 
 def srv_targets(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
-    """Returns the SRV targets that a task in ``zones`` can see, or None if the service is unknown."""
+    """Resolves an SRV name (``_PORT._PROTOCOL.SERVICE``) across the zones of a task's networks.
+
+    Returns the targets, or None if the service is unknown. Services in the task's own stack take precedence.
+    """
     service_name = name.split(".", 2)[-1]
     scope = _scope(zones, service_name, stack_id)
     answers = [zone.srv_targets(name, scope) for zone in _closest(zones, service_name, scope)]
@@ -349,12 +411,12 @@ def srv_targets(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[S
 
 
 def reverse(zones: Iterable[Zone], address: bytes) -> tuple[str, ...]:
-    """Returns the PTR names of an address for a task in ``zones``."""
+    """Returns the DNS names of an address in any of a task's zones, for a reverse (PTR) lookup."""
     return tuple(name for zone in zones for name in zone.reverse(address))
 
 
 def rotated(addresses: Sequence[bytes], rotation: int) -> Sequence[bytes]:
-    """Returns the addresses rotated by ``rotation`` positions."""
+    """Returns the addresses rotated by ``rotation`` positions, for round-robin DNS."""
     if len(addresses) < 2:
         return addresses
     first = rotation % len(addresses)

@@ -1,4 +1,7 @@
-"""Detects the node's link types and interfaces, in the format of `orch_model.network.features`."""
+"""Detects the host's network features: the link types that its kernel supports, its interfaces and their addresses.
+
+Features are named as in `orch_model.network.features`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,9 @@ def _is_reported(name: str) -> bool:
 
 
 def node_features() -> list[str]:
-    """Returns the features of the current namespace, omitting interfaces that belong to a bridge or bond.
+    """Returns the node's network features: its supported link types, such as "macvlan", and "link:NAME" per interface.
+
+    The loopback interface, orch's uplinks and the members of a bridge or bond are omitted.
 
     Raises:
         KernelError: A netlink request failed.

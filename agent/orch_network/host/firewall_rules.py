@@ -1,7 +1,7 @@
-"""Finds a firewall that lets nobody reach any published port, as those of Docker and ufw do by default.
+"""Detects a host firewall that blocks all published ports, as the default rules of Docker and ufw do.
 
-A rule counts as a way in unless it is plainly about other traffic. So a firewall that admits some clients or some
-ports, or that this module does not understand, is never reported.
+The check is conservative: it assumes that a rule may accept clients unless the rule clearly concerns other traffic. So
+it never reports a firewall that accepts some clients or some ports, or whose rules it does not understand.
 
 Source: linux/netfilter/nf_tables.h, nf_tables_compat.h and xt_conntrack.h.
 """
@@ -19,7 +19,7 @@ from orch_network.host.firewall_warnings import drops_forwarded
 from orch_network.kernel.netlink import parse_attributes
 from orch_network.kernel.nftables import Expression, ListedChain, Nftables
 
-# The attributes of expressions, and some of their values.
+# The netlink attribute numbers of nftables expressions, and some of the attributes' values.
 _KEY = 2
 _META_IIFNAME, _META_OIFNAME, _META_L4PROTO = 6, 7, 16
 _CT_STATE = 0
@@ -32,16 +32,22 @@ _VERDICT_CODE, _VERDICT_CHAIN = 1, 2
 _ACCEPT = 1
 _LOOKUP_RESULT = 3
 _XT_NAME, _XT_INFO = 1, 3
-#: Of xt_conntrack_mtinfo3: the tests, the inverted tests and the states.
+#: The fields of struct xt_conntrack_mtinfo3 that matter here: the tests, the inverted tests and the state mask.
 _XT_CONNTRACK = struct.Struct("=146xHHH12x")
 _XT_TESTS_STATE = 1
-#: Invalid, established and related.
+#: The bit mask of the conntrack states that a new connection cannot have: invalid, established and related.
 _OLD_STATES = 0b111
 _DOCKER_BRIDGE = re.compile(rb"(docker0|docker_gwbridge|br-[0-9a-f]{12})\0+")
 
 
 def blocking_chain(nftables: Nftables) -> ListedChain | None:
-    """Returns a chain whose policy drops every new connection to a task. Raises `KernelError`."""
+    """Returns a forward chain of another firewall that blocks all new connections to published ports, or None.
+
+    Such a chain has a drop policy, and no rule that might accept the connections.
+
+    Raises:
+        KernelError: The host's nftables rules could not be read.
+    """
     dropping = filter(drops_forwarded, nftables.all_chains())
     return next((listed for listed in dropping if not _may_admit(nftables, listed)), None)
 
@@ -69,7 +75,7 @@ def _verdict(expression: Expression) -> dict[int, bytes]:
 
 
 def _decides_elsewhere(expression: Expression) -> bool:
-    """Returns whether a map or a program may give the verdict."""
+    """Returns whether an nftables expression may leave the packet's fate to a map or to a userspace queue (NFQUEUE)."""
     if expression.name == "lookup":
         return _LOOKUP_RESULT in expression.attributes
     if expression.name == "target":
@@ -78,7 +84,10 @@ def _decides_elsewhere(expression: Expression) -> bool:
 
 
 def _excludes_clients(expressions: Sequence[Expression]) -> bool:
-    """Returns whether these begin with a condition that no client's first packet to a published port meets."""
+    """Returns whether a rule's expressions start with a condition that new connections to published ports never meet.
+
+    Examples are a match on established connections, on ICMP or on one of Docker's bridges.
+    """
     match expressions:
         case [("meta", meta), ("cmp", comparison), *_] if _number(comparison, _CMP_OPERATOR) == _EQUAL:
             return _is_other_traffic(_number(meta, _KEY), _value(comparison, _CMP_DATA))
@@ -92,7 +101,7 @@ def _excludes_clients(expressions: Sequence[Expression]) -> bool:
 
 
 def _is_other_traffic(key: int, value: bytes) -> bool:
-    if key == _META_OIFNAME:  # a name with a wildcard is only its start
+    if key == _META_OIFNAME:  # for a wildcard name, the value is only the prefix
         prefix = limits.UPLINK_PREFIX.encode()
         return not prefix.startswith(value[: len(prefix)])
     if key == _META_IIFNAME:

@@ -10,12 +10,15 @@ from orch_kernel.loop import Loop
 from orch_network import limits
 from orch_network.kernel.netlink import NETLINK_NETFILTER
 
-_NFNLGRP_NFTABLES = 7  # linux/netfilter/nfnetlink.h
+_NFNLGRP_NFTABLES = 7  # the multicast group for ruleset changes, from linux/netfilter/nfnetlink.h
 _MAX_READS = 1024
 
 
 class FirewallWatch:
-    """Calls ``check`` immediately after a change, and at a limited rate while changes continue."""
+    """Listens for changes to the host's nftables ruleset, and calls ``check`` when there is one.
+
+    The first change triggers a call immediately. While changes continue, the calls are rate-limited.
+    """
 
     def __init__(self, loop: Loop, check: Callable[[], None]) -> None:
         self._loop = loop
@@ -34,7 +37,10 @@ class FirewallWatch:
         self._check()
 
     def _discard_events(self) -> None:
-        """Drains the socket. The check reads the ruleset itself, so lost events do not matter."""
+        """Reads and discards the queued nftables notifications.
+
+        Their content does not matter, and neither does a buffer overflow, because the check reads the ruleset itself.
+        """
         for _ in range(_MAX_READS):
             try:
                 self._socket.recv(1)

@@ -1,7 +1,7 @@
-"""Turns on the host's IP forwarding, and decides whether packets other than orch's own may use it.
+"""Turns on the host's IP forwarding, and decides whether packets other than orch's own may be forwarded.
 
-The kernel's switch makes the host a router for all its neighbours. So orch records that it was the one to turn it on.
-The record and the switch both last until the host reboots.
+The forwarding sysctl makes the host a router for all its neighbours. So if orch enables the sysctl, it records that
+fact, and by default allows only its own traffic. Both the record and the sysctl last until the host reboots.
 """
 
 # pathlib is avoided to save memory.
@@ -32,7 +32,11 @@ _KIND, _KEY = "forwarding", "node"
 
 
 class HostForwarding:
-    """The operator's mode, and the families in which orch has turned forwarding on."""
+    """Decides whether the host's IP forwarding is restricted to orch's own traffic.
+
+    The decision depends on the operator's `ForwardingMode`, and on the address families for which orch itself turned
+    forwarding on. Both are stored, so that they survive a restart of the process.
+    """
 
     def __init__(self, store: DesiredStateStore, nftables: Nftables) -> None:
         self._store = store
@@ -52,30 +56,36 @@ class HostForwarding:
         self._store.save(_KIND, _KEY, _Record(self._mode, IPv4=IPV4 in self._claimed, IPv6=IPV6 in self._claimed))
 
     def set_mode(self, mode: ForwardingMode) -> None:
-        """Records the operator's mode."""
+        """Stores the forwarding mode that the operator has chosen. The caller updates the firewall rules."""
         self._mode = mode
         self._save()
 
     def claim(self, family: Family) -> None:
-        """Records that orch is about to turn forwarding on."""
+        """Records that orch, rather than other software, is about to turn on IP forwarding for this address family."""
         self._claimed.add(family)
         self._save()
 
     def is_restricted(self, family: Family) -> bool:
-        """Returns whether the host forwards only from and to orch's links."""
+        """Returns whether the host should forward only packets from and to orch's links, for this address family."""
         if self._mode is ForwardingMode.AUTO:
             return family in self._claimed
         # A kernel without IPv6 lacks the sysctl.
         return self._mode is ForwardingMode.OWN and bool(netns.read_sysctl(SYSCTLS[family]))
 
     def release(self) -> None:
-        """Turns off what orch has turned on, unless the host has come to rely on it."""
+        """Turns IP forwarding off again for the address families in which orch turned it on.
+
+        Forwarding stays on if it is not restricted to orch, or if other software on the host seems to rely on it.
+        """
         for family in self._claimed:
             if self.is_restricted(family) and not self.other_user(family):
                 netns.write_sysctl(SYSCTLS[family], "0")
 
     def other_user(self, family: Family) -> str:
-        """Describes a sign that the host forwards for something else, such as Docker or a VPN, or returns ""."""
+        """Looks for evidence that other software, such as Docker or a VPN, relies on the host's IP forwarding.
+
+        Returns a description of the evidence, such as a NAT table or a sysctl file, or "" if there is none.
+        """
         for listed in self._nftables.for_family(family).all_chains():
             translates_sources = listed.chain.kind == "nat" and listed.chain.hook == Hook.POSTROUTING
             # The prefix also covers the tables of playgrounds.
@@ -100,9 +110,10 @@ def _read_record(value: object) -> tuple[ForwardingMode, set[Family]]:
 
 
 def turn_on(family: Family) -> None:
-    """Turns on forwarding.
+    """Turns on the host's IP forwarding for one address family.
 
-    A host that forwards IPv6 ignores router advertisements and drops their default route, unless accept_ra is 2.
+    For IPv6, it first raises accept_ra from 1 to 2 on every link. Otherwise a host that forwards would ignore router
+    advertisements, and lose the default route that they provide.
     """
     if family is IPV6:
         for link_name in ("default", *(name for _, name in socket.if_nameindex())):
@@ -118,7 +129,10 @@ def legacy_tables(family: Family) -> list[str]:
 
 
 def _has_boot_settings() -> bool:
-    """Returns whether sysctl files apply here. A rootless node and a playground's nodes have their own namespace."""
+    """Returns whether the process is in the host's initial network namespace, to which the sysctl files apply at boot.
+
+    A rootless node and the nodes of a playground each have their own namespace.
+    """
     try:
         return not in_user_namespace() and os.path.samefile("/proc/1/ns/net", "/proc/self/ns/net")
     except OSError:
@@ -126,7 +140,10 @@ def _has_boot_settings() -> bool:
 
 
 def enabling_file(family: Family, paths: Sequence[str] = _SYSCTL_PATHS) -> str:
-    """Returns a sysctl.d(5) file at or in `paths` that turns on forwarding at boot, or ""."""
+    """Returns the path of a sysctl.d(5) file that turns on IP forwarding at boot, or "" if there is none.
+
+    ``paths`` are the files and directories to search.
+    """
     settings = {f"net/{SYSCTLS[family]}=1", f"net/{family.name.lower()}/conf/all/forwarding=1"}
     files = list(paths)
     for path in paths:
@@ -139,7 +156,10 @@ def enabling_file(family: Family, paths: Sequence[str] = _SYSCTL_PATHS) -> str:
 
 
 def _normalise(line: str) -> str:
-    """sysctl.d(5) allows spaces, dots in place of slashes, and a leading "-" that ignores errors."""
+    """Converts a line of a sysctl file to the form ``net/ipv4/ip_forward=1``, so that it can be compared.
+
+    sysctl.d(5) allows spaces, dots in place of slashes, and a leading "-" that ignores errors.
+    """
     return "".join(line.split()).replace(".", "/").removeprefix("-")
 
 

@@ -27,9 +27,10 @@ from orch_network.store import DesiredStateStore
 
 
 class HostNetwork:
-    """The uplinks and ``orch`` tables in the namespace where the process was started.
+    """Manages orch's part of the host's network namespace: uplinks to routers, published ports and nftables tables.
 
-    IPv6 is set up when the first network or peer needs it, or when its forwarding is restricted.
+    The host's namespace is the namespace in which the process was started. IPv6 is set up only when the first network
+    or peer needs it, or when IPv6 forwarding is restricted.
     """
 
     def __init__(self, store: DesiredStateStore) -> None:
@@ -38,7 +39,8 @@ class HostNetwork:
         self._route_users: dict[bytes, bytes] = {}
         self._forwarding = HostForwarding(store, self._nftables)
         self.overlay_filter = OverlayFilter(self._change_overlay_filter)
-        #: Until the first repair, the desired state is still being loaded, and the kernel keeps what it has.
+        #: True until the first repair. During that time the desired state is still being loaded, so changes to the
+        #: VXLAN filter are not applied to the kernel.
         self._is_loading = True
         self._tables = {IPV4: self._new_table(IPV4)}
         if self._forwarding.is_restricted(IPV6):
@@ -46,13 +48,13 @@ class HostNetwork:
         self.reservations = PortReservations()
 
     def close(self) -> None:
-        """Closes the sockets."""
+        """Closes the netlink sockets. The host's links and nftables tables stay in place."""
         self._link.close()
         self._nftables.close()
 
     # ---- forwarding ------------------------------------------------------------------------------------------------
     def set_forwarding(self, mode: ForwardingMode) -> None:
-        """Applies the operator's choice of whose packets the host forwards."""
+        """Sets whether the host forwards all packets or only orch's, and updates the firewall rules to match."""
         self._forwarding.set_mode(mode)
         if self._forwarding.is_restricted(IPV6):
             self._add_ipv6()
@@ -60,7 +62,10 @@ class HostNetwork:
         self.repair_table()
 
     def _ensure_forwarding(self, family: Family) -> bool:
-        """Turns on forwarding, after the rules that restrict it. Returns whether it was off."""
+        """Turns on the host's IP forwarding for a family if it is off, and returns whether it was off.
+
+        The firewall rules that restrict forwarding are installed first.
+        """
         if netns.read_sysctl(SYSCTLS[family]) == "1":
             return False
         self._forwarding.claim(family)
@@ -71,7 +76,10 @@ class HostNetwork:
 
     # ---- uplinks ---------------------------------------------------------------------------------------------------
     def connect(self, router: Router) -> None:
-        """Creates a router's uplink, after the rules that guard it."""
+        """Connects a router to the host by creating its uplink, a veth pair.
+
+        For a network with IPv6, the host's IPv6 firewall rules and forwarding are set up first.
+        """
         if router.has_ipv6 and IPV6 not in self._tables:
             self._add_ipv6()
             self._tables[IPV6].repair()
@@ -114,23 +122,35 @@ class HostNetwork:
         netlink.execute([request])
 
     def flush_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: Uplink) -> None:
-        """Deletes the host's conntrack entries for flushed router flows that used the uplink."""
+        """Deletes the host's conntrack entries for flows whose entries in a router were just deleted.
+
+        ``directions`` are the conntrack tuples of the router's entries. Only flows that crossed the router's uplink
+        have an entry on the host.
+        """
         if directions:
             conntrack.flush_uplink_flows(self._nftables.netlink, family, directions, uplink.router_addresses(family))
 
     def flush_redirected_flows(self) -> int:
-        """Makes steady UDP senders follow the ports that were opened, closed or moved. Returns the number of flows."""
+        """Deletes the host's stale conntrack entries for UDP ports that were published, closed or moved.
+
+        Otherwise a client that keeps sending would never reach the port's new target. Returns the number of deleted
+        entries.
+        """
         return sum(table.flush_redirected_flows(self._local_addresses) for table in self._tables.values())
 
     def _local_addresses(self, family: Family) -> set[bytes]:
         return {rt.read_address(body).address for body in self._link.dump(rt.list_addresses(family))}
 
     def disconnect(self, link_name: str) -> None:
-        """Removes an uplink if it exists."""
+        """Disconnects a router from the host by deleting its uplink, if that link exists."""
         self._link.execute([rt.delete_link(link_name)])
 
     def repair_uplinks(self, routers: Collection[Router]) -> list[tuple[str, str]]:
-        """Repairs the uplinks of all routers. Returns the repairs as (kind, detail)."""
+        """Restores the host's ends of the uplinks to these routers, and deletes the uplinks of all other routers.
+
+        It also restores the host's sysctls for IP forwarding and conntrack timeouts. Returns a (kind, detail) pair for
+        each repair.
+        """
         repairs: list[tuple[str, str]] = []
         if self._ensure_forwarding(IPV4):
             repairs.append(("node-sysctl", "net.ipv4.ip_forward was off"))
@@ -156,27 +176,33 @@ class HostNetwork:
 
     # ---- published ports -------------------------------------------------------------------------------------------
     def publish(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Replaces all published ports."""
+        """Replaces all published ports in the host's NAT tables, skipping ports that a host process is using."""
         free = self._reserve(ports, routers)
         for table in self._tables.values():
             table.publish(free, routers)
 
     def publish_port(self, port: PublishedPort, router: Router) -> None:
-        """Adds or replaces a published port."""
+        """Reserves one published port, and adds it to the host's NAT tables so that its traffic goes to ``router``.
+
+        If a host process is using the port, the port is not published for now.
+        """
         needs_reservation = not is_fully_proxied(port, router.families)
         if needs_reservation and not self.reservations.reserve(port.key, router.families):
-            return  # `retry_reservations` publishes it once the host's program has released it
+            return  # `retry_reservations` publishes the port once the host process has released it
         for table in self._tables.values():
             table.publish_port(port, router)
 
     def unpublish_port(self, port: PublishedPort) -> None:
-        """Removes a published port."""
+        """Removes a published port from the host's NAT tables, and releases its reservation."""
         for table in self._tables.values():
             table.unpublish_port(port)
         self.reservations.release(port.key)
 
     def add_desired(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Restores the desired ports after a restart. The next ``repair_table`` applies them."""
+        """Reserves the published ports after a restart, and adds them to the desired state of the host's tables.
+
+        The next ``repair_table`` applies them to the kernel.
+        """
         if any(router.has_ipv6 for router in routers.values()):
             self._add_ipv6()
         free = self._reserve(ports, routers)
@@ -184,7 +210,11 @@ class HostNetwork:
             table.add_desired(free, routers)
 
     def _reserve(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> list[PublishedPort]:
-        """Reserves ports and returns those that were available. The proxy reserves its own by listening."""
+        """Reserves the published ports that need NAT rules, and returns the ports that no host process is using.
+
+        All other reservations are released. Fully proxied ports are left out, because the port proxy reserves them by
+        listening.
+        """
         nat_ports = [port for port in ports if not is_fully_proxied(port, routers[port.network_id].families)]
         self.reservations.retain(port.key for port in nat_ports)
         return [port for port in nat_ports if self.reservations.reserve(port.key, routers[port.network_id].families)]
@@ -192,7 +222,11 @@ class HostNetwork:
     def retry_reservations(
         self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]
     ) -> list[tuple[str, str]]:
-        """Publishes ports that a host program has released, and reserves ports that the proxy has released."""
+        """Tries again to reserve the published ports, and publishes any that a host process has released since.
+
+        This also reserves ports that the port proxy has released, and closes ports that now have a conflict. Returns a
+        (kind, detail) pair for each port that became free.
+        """
         repairs: list[tuple[str, str]] = []
         for port in ports:
             router = routers[port.network_id]
@@ -201,14 +235,17 @@ class HostNetwork:
             had_conflict = port.key in self.reservations.conflicts
             if not self.reservations.reserve(port.key, router.families):
                 for table in self._tables.values():
-                    table.unpublish_port(port)  # it was open if its address cannot be reserved
+                    table.unpublish_port(port)  # it may have been published without a reservation
             elif had_conflict:
                 self.publish_port(port, router)
                 repairs.append(("taken-port", f"port {port.published}/{port.protocol} became free and was published"))
         return repairs
 
     def allow_route_user(self, user_id: int, *, apply: bool = True) -> None:
-        """Sets the only user that may connect to the routers' addresses for routes, now or at the next repair."""
+        """Sets the UID of HAProxy, the only user whom the host's firewall lets connect to tasks through the routers.
+
+        If ``apply`` is False, the firewall is only updated by the next repair.
+        """
         key = user_id.to_bytes(4, sys.byteorder)
         if key not in self._route_users:
             self._route_users.clear()
@@ -218,7 +255,10 @@ class HostNetwork:
                 self.repair_table()
 
     def repair_table(self) -> list[tuple[str, str]]:
-        """Repairs the node's tables. Returns the repairs as (kind, detail)."""
+        """Restores the host's nftables tables to the desired state, and returns a (kind, detail) pair for each repair.
+
+        The comparison is skipped if nothing else has changed the ruleset since the last repair.
+        """
         self._is_loading = False
         if self._nftables.is_in_sync():
             return []
@@ -226,24 +266,35 @@ class HostNetwork:
             return [repair for table in self._tables.values() for repair in table.repair()]
 
     def guard_host_ports(self) -> list[tuple[str, str]]:
-        """Follows the host's servers. They come and go, so a change does not count as a repair."""
+        """Refreshes the firewall's list of the ports of host servers, which tasks may not use as source ports.
+
+        Always returns an empty list of repairs, because it is normal for servers to start and stop.
+        """
         for table in self._tables.values():
             table.guard_host_ports()
         return []
 
     def remove_table(self) -> None:
-        """Removes the ``orch`` tables, including the operator's chains, and the forwarding that they restrict."""
+        """Removes the host's ``orch`` nftables tables, including the chains with the operator's rules.
+
+        IP forwarding is turned off first if orch enabled it and nothing else needs it, because these tables restrict
+        it.
+        """
         self._forwarding.release()
         for family in (IPV4, IPV6):
             tables.remove(self._nftables.for_family(family))
 
     def remove_uplinks(self) -> None:
-        """Removes all uplinks."""
+        """Deletes the uplinks of all routers from the host."""
         self.repair_uplinks(())
 
     # ---- other firewalls -------------------------------------------------------------------------------------------
     def firewall_warnings(self) -> list[tuple[str, str]]:
-        """Returns (summary, detail) pairs for lost `user` rules, and for firewalls that may drop forwarded packets."""
+        """Returns warnings about the host's firewall, as (summary, detail) pairs.
+
+        They report other firewalls that may drop forwarded packets, deleted rules of the operator's chain ``user``, and
+        restricted forwarding that may break other software.
+        """
         chains = [chain for family in self._tables for chain in self._nftables.for_family(family).all_chains()]
         warnings = firewall_warnings.drop_policies(chains)
         for family, table in self._tables.items():

@@ -1,9 +1,11 @@
-"""Keeps the node's table of one address family up to date, and the flows that depend on it.
+"""Keeps the host's nftables table for one address family up to date, and flushes the flows that a change makes stale.
 
-NAT rules see only a flow's first packet. A UDP flow never closes, so a steady sender would keep its old translation
-after a port is opened, closed or moved. The table therefore notes such ports, and then deletes their stale flows.
+NAT rules see only a flow's first packet. A UDP flow never closes, so a client that keeps sending would keep its old
+translation after a port is opened, closed or moved. The table therefore records such ports, and then deletes their
+stale conntrack entries.
 
-Published ports are the elements of two maps. Two sets are derived from those, for `rules.source_ports`.
+Published ports are the elements of two nftables maps. Two sets are derived from these maps, for the rules in
+`rules.source_ports`.
 """
 
 from __future__ import annotations
@@ -43,9 +45,9 @@ _LOOPBACK = Subnet(b"\x7f\0\0\0", 8)
 
 
 class NodeTable:
-    """The node's ``orch`` table for one address family, including its published ports.
+    """The host's nftables table ``orch`` for one address family, including the published ports.
 
-    ``sets`` is a live view of the desired elements of its other sets.
+    ``sets`` is a live view of the desired elements of the sets that other objects maintain, such as the set of peers.
     """
 
     def __init__(self, nftables: Nftables, sets: Elements, forwarding: HostForwarding) -> None:
@@ -54,11 +56,13 @@ class NodeTable:
         self._family = nftables.family
         self._forwarding = forwarding
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
-        #: How many elements of the maps need each element of the sets of ports.
+        #: Reference counts for the two derived sets: by set name and element, how many entries of the maps of published
+        #: ports need that element.
         self._port_uses = _count_ports({})
         #: UDP ports that were opened, closed or moved since their flows were last examined.
         self._redirected_ports: set[int] = set()
-        #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
+        #: Whether the next flush must check the UDP flows of all ports. This is necessary after a restart, a repair, or
+        #: a change of the VXLAN and WireGuard ports.
         self._doubts_all_ports = True
         self._spare_ports = spare_ports(())
         self._host_ports: set[int] = set()
@@ -67,7 +71,10 @@ class NodeTable:
         self.has_lost_user_rules = False
 
     def _map_key(self, port: PublishedPort) -> tuple[str, bytes] | None:
-        """Returns the map and key for a port, or None if it is published only in the other family."""
+        """Returns the name of the nftables map that a published port belongs in, and the port's key in that map.
+
+        Returns None if the port is published on a host address of the other address family.
+        """
         words = port_words(port.protocol, port.published)
         if not port.host_ip:
             return NODE_PUBLISHED, words
@@ -79,7 +86,11 @@ class NodeTable:
         return NODE_PUBLISHED_AT, address + words
 
     def _port_elements(self, port: PublishedPort, router: Router) -> dict[str, dict[bytes, bytes]]:
-        """Returns a port's map element, unless its network lacks this family or the proxy handles the port."""
+        """Returns the nftables element that forwards a published port to its router, as {map name: {key: address}}.
+
+        The result is empty if the port or its network does not use this address family, or if the port proxy handles
+        the port.
+        """
         map_key = self._map_key(port)
         if map_key is None:
             return {}
@@ -89,17 +100,17 @@ class NodeTable:
         return {set_name: {key: router.uplink.router_address(self._family)}}
 
     def publish(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Replaces all published ports."""
+        """Replaces all published ports in this table, and applies the difference to the kernel."""
         before = self._elements
         self._elements = _empty_maps()
         self.add_desired(ports, routers)
         self._change(before, self._elements)
 
     def publish_port(self, port: PublishedPort, router: Router) -> None:
-        """Adds or replaces a published port."""
+        """Adds or replaces the DNAT entry that forwards a published port to its network's router."""
         changes = self._port_elements(port, router)
         if not changes:
-            self.unpublish_port(port)  # the port's previous network may have had this family
+            self.unpublish_port(port)  # the port's previous network may have left an entry in this family
         for set_name, desired in changes.items():
             elements = self._elements[set_name]
             before = {key: elements[key] for key in desired if key in elements}
@@ -107,7 +118,7 @@ class NodeTable:
             self._change({set_name: before}, {set_name: desired})
 
     def unpublish_port(self, port: PublishedPort) -> None:
-        """Removes a published port."""
+        """Removes the DNAT entry of a published port from this table, if there is one."""
         map_key = self._map_key(port)
         if map_key is None:
             return
@@ -117,13 +128,19 @@ class NodeTable:
             self._change({set_name: {key: data}}, {set_name: {}})
 
     def add_desired(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Adds ports to the desired state. The next ``repair`` applies them."""
+        """Adds published ports to the table's desired state without changing the kernel.
+
+        The next ``repair`` does that.
+        """
         for port in ports:
             for set_name, desired in self._port_elements(port, routers[port.network_id]).items():
                 self._elements[set_name].update(desired)
 
     def _change(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
-        """Commits a change of the maps, together with the change of the sets that are derived from them."""
+        """Applies a change of the nftables maps of published ports to the kernel, and updates the derived sets.
+
+        It also records the affected UDP ports, so that their stale flows are flushed later.
+        """
         for set_name, elements in after.items():
             for key, _ in before[set_name].items() ^ elements.items():
                 number = port_of(key)
@@ -143,7 +160,10 @@ class NodeTable:
         self.commit({**before, **sets_before}, {**after, **sets_after})
 
     def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
-        """Applies a change of the desired elements to the kernel."""
+        """Changes elements of the table's sets from ``before`` to ``after`` in one nftables transaction.
+
+        Both arguments map set names to elements. If the kernel rejects the change, the whole table is repaired instead.
+        """
         if after.get(NODE_DATA_PATH_PORTS):
             self._doubts_all_ports = True
         batch = self._nftables.batch("change the node's sets")
@@ -152,10 +172,13 @@ class NodeTable:
         try:
             self._nftables.commit(batch)
         except KernelError:
-            self.repair()  # after a firewall reload, the kernel lacks what the change builds on
+            self.repair()  # a firewall reload may have deleted the sets or elements that the change expects
 
     def repair(self) -> list[tuple[str, str]]:
-        """Repairs the table. Returns the repairs as (kind, detail)."""
+        """Restores the table's rules and set elements to the desired state.
+
+        Returns a (kind, detail) pair for each repair.
+        """
         repairs = self._check_user_rules()
         self._port_uses = _count_ports(self._elements)
         self._spare_ports = self._choose_spare_ports()
@@ -174,7 +197,11 @@ class NodeTable:
         return repairs
 
     def guard_host_ports(self) -> None:
-        """Keeps tasks from the ports of the host's servers, whose clients' packets they would get as replies."""
+        """Updates the set of the ports of host servers, which tasks may not use as their source port.
+
+        A task that sent from such a port would receive the packets of the server's clients as replies. If a UDP port is
+        new in the set, the existing flows of tasks from that port are flushed.
+        """
         ports = {port for port, bound in server_ports("udp").items() if not self._has_sole_publisher(port, bound)}
         keys = [port_words("udp", port) for port in ports] + [port_words("tcp", port) for port in server_ports("tcp")]
         repair_elements(self._nftables, {NODE_HOST_PORTS: dict.fromkeys(keys, b"")})
@@ -191,7 +218,10 @@ class NodeTable:
         return spare_ports(self._port_uses[NODE_PUBLISHED_PORTS].elements())
 
     def _has_sole_publisher(self, port: int, bound: Iterable[bytes]) -> bool:
-        """Returns whether one network publishes a UDP port at all addresses of this family where it is bound."""
+        """Returns whether a single network publishes this UDP port on all the host addresses in ``bound``.
+
+        ``bound`` has the addresses of the host's sockets on that port. Only addresses of this table's family count.
+        """
         words = port_words("udp", port)
         if words in self._elements[NODE_PUBLISHED]:
             return True
@@ -200,7 +230,11 @@ class NodeTable:
         return len(routers) == 1 and None not in routers
 
     def _check_user_rules(self) -> list[tuple[str, str]]:
-        """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
+        """Detects that a firewall reload has deleted the chain with the operator's own rules.
+
+        It updates `has_lost_user_rules`, and returns a (kind, detail) pair when the loss is first noticed. The rules
+        are not restored, because the deletion may have been intended.
+        """
         had_rules = self._had_user_rules
         self._had_user_rules = limits.USER_CHAIN in self._nftables.rule_comments(limits.TABLE)
         if self._had_user_rules:
@@ -211,7 +245,10 @@ class NodeTable:
         return []
 
     def flush_redirected_flows(self, local_addresses: Callable[[Family], Collection[bytes]]) -> int:
-        """Deletes the UDP flows that no longer lead where their port does, and returns their number."""
+        """Deletes the host's conntrack entries for UDP flows whose NAT no longer matches the published ports.
+
+        Returns the number of deleted entries. ``local_addresses`` returns the host's own addresses in a family.
+        """
         if self._spare_ports != self._choose_spare_ports():
             self.repair()
         if not self._doubts_all_ports and not self._redirected_ports:
@@ -227,10 +264,10 @@ class NodeTable:
     def _is_redirected(
         self, local: Collection[bytes], original: conntrack.Direction, reply: conntrack.Direction
     ) -> bool:
-        """Returns whether a UDP flow would be translated differently if it began now. ``local`` are our addresses.
+        """Returns whether a UDP flow's conntrack entry is stale, because NAT would translate a new flow differently.
 
-        ``original`` is the first packet before NAT, and ``reply`` is the answer that the kernel expects. Here is a
-        stale flow for each case, in the order of the code. A and B are routers.
+        ``local`` has the host's own addresses. ``original`` is the first packet before NAT, and ``reply`` is the answer
+        that the kernel expects. Here is a stale flow for each case, in the order of the code. A and B are routers.
 
             original            reply                 what has changed since
             A:4789 -> peer      peer -> node:4789     the nodes use 4789 for their data path
@@ -241,26 +278,30 @@ class NodeTable:
         """
         uses_data_path_port = port_words("udp", reply.port) in self._sets[NODE_DATA_PATH_PORTS]
         if uses_data_path_port and is_uplink_address(original.source):
-            return True  # a task sent from this port before the nodes used it
+            return True  # a task sent from this port before the nodes began to use it for VXLAN or WireGuard
         source_port = int.from_bytes(original.source_port, "big")
         got_another_port = source_port != reply.port
         is_publisher = self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", source_port)] > 0
         is_new_publisher = is_publisher and source_port in self._redirected_ports
         if is_new_publisher and got_another_port:
-            return True  # a server sent before its port was published
+            return True  # a server sent before its port was published, so its source port was rewritten
         if router := self._router_of(original, local):
             return reply.source != router
         if router := self._router_of(reply, local):
-            # The port's previous user sent first, so its peer's datagrams are replies.
-            # But a flow of the host stays if the kernel moved it to this port because its own was taken. A task can
-            # provoke that collision and then publish the port, and would get the host's replies if the flow ended.
+            # Whoever used the port before it was published sent first, so the peer's datagrams count as replies and
+            # never reach the router. One exception applies: a flow of the host is kept if the kernel remapped it to
+            # this port because its own source port was taken. A task can provoke that collision and then publish the
+            # port, and would receive the host's replies if the flow were deleted.
             was_remapped = original.source in local and got_another_port
             return original.source != router and not was_remapped
         # The port is not published, so the flow must not be translated to a router any more.
         return reply.source != original.destination and is_uplink_address(reply.source)
 
     def _router_of(self, flow: conntrack.Direction, local: Collection[bytes]) -> bytes | None:
-        """Returns the address of the router that publishes a UDP flow's destination, if any."""
+        """Returns the uplink address of the router that publishes a UDP flow's destination port.
+
+        Returns None if the port is not published, or if the destination is not an address of the host.
+        """
         if flow.destination not in local and flow.destination not in _LOOPBACK:
             return None
         return self._router_at(flow.destination, port_words("udp", flow.port))
@@ -276,7 +317,11 @@ class NodeTable:
 
 
 def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> dict[str, Counter[bytes]]:
-    """Counts the elements that the maps need in each set of ports."""
+    """Computes the reference counts of the two sets that are derived from the maps of published ports.
+
+    The result maps each set's name to a counter of its elements. One set has the published ports, and the other has
+    each port together with the router that publishes it.
+    """
     ports = [(router, port_words_of(key)) for elements in maps.values() for key, router in elements.items()]
     return {
         NODE_PUBLISHED_PORTS: Counter(port for _, port in ports),

@@ -1,7 +1,7 @@
-"""Keeps the sets with which the node's table admits VXLAN only from other nodes, and keeps it from tasks.
+"""Maintains the nftables sets with which the host accepts VXLAN only from other nodes, and stops tasks from sending it.
 
-A node counts while the table of peers or any router names it. So whatever this node sends to can answer, even if the
-leader has sent no table, as for the network of a doctor run.
+A node is accepted while it is in the list of peers, or while any router has routes to it. So every node that this node
+sends to can reply, even if the leader has sent no list of peers, as for the test network of ``orch doctor``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from orch_network.datapath.rules.sets import (
     vni_word,
 )
 
-#: By set name and key.
+#: The elements of several nftables sets, by set name and then by key.
 Elements = dict[str, dict[bytes, bytes]]
 
 
@@ -33,12 +33,18 @@ class _Element(NamedTuple):
 
 
 def _empty_sets() -> Elements:
-    """The peers come first, so that a repair admits them before it shuts out the rest."""
+    """Returns an empty dictionary of elements for each nftables set that the VXLAN filter maintains.
+
+    The set of peers comes first, so that a repair accepts the peers before it starts to block all other senders.
+    """
     return {NODE_PEERS: {}, NODE_OVERLAY_VNIS: {}, NODE_OVERLAY_PORTS: {}, NODE_DATA_PATH_PORTS: {}}
 
 
 class OverlayFilter:
-    """The desired elements. ``apply`` gets those of a family that a change has removed, and those that it has added."""
+    """Computes the nftables set elements that filter VXLAN on the host: allowed nodes, and VNIs and ports in use.
+
+    After each change, ``apply`` is called with an address family, the removed elements and the added elements.
+    """
 
     def __init__(self, apply: Callable[[Family, Elements, Elements], None]) -> None:
         self.elements = {IPV4: _empty_sets(), IPV6: _empty_sets()}
@@ -47,11 +53,18 @@ class OverlayFilter:
         self._by_network: dict[str, list[_Element]] = {}
 
     def change_nodes(self, added: Collection[bytes], removed: Collection[bytes]) -> None:
-        """Applies a change of the addresses that the table of peers or one router names."""
+        """Updates the nodes that may send VXLAN, after the list of peers or one router has gained or lost nodes.
+
+        Addresses are reference-counted, so a node stays allowed while any router or the list of peers still has it.
+        """
         self._count(_node_elements(added), _node_elements(removed))
 
     def put_network(self, router: Router) -> None:
-        """Guards a network's current ports and VNI. An encrypted network has no VXLAN socket on the host."""
+        """Adds or updates a network's VNI and its VXLAN and WireGuard ports in the host firewall's sets.
+
+        The firewall accepts VXLAN for these VNIs and ports only from other nodes. An encrypted network has no VXLAN
+        socket on the host, so it contributes only the ports from which tasks may not send.
+        """
         elements: list[_Element] = []
         if vxlan := router.overlay.desired:
             family = family_of(vxlan.local)
@@ -65,12 +78,15 @@ class OverlayFilter:
         self._count(elements, before)
 
     def remove_network(self, router: Router) -> None:
-        """Forgets a network and the nodes that only it has named."""
+        """Removes a network's VNI and ports from the VXLAN filter, and the nodes that only this network used."""
         nodes = router.overlay.remotes.nodes if router.network.direct is None else ()
         self._count([], self._by_network.pop(router.network.id, []) + _node_elements(nodes))
 
     def _count(self, gained: list[_Element], lost: list[_Element]) -> None:
-        """Adds the elements that get their first use, and removes those that lose their last."""
+        """Updates the reference counts of set elements, and applies the resulting changes to the firewall.
+
+        An element is added when its count rises from zero, and removed when its count drops to zero.
+        """
         self._uses.update(gained)
         self._uses.subtract(lost)
         changes: dict[Family, tuple[Elements, Elements]] = {}
@@ -86,7 +102,7 @@ class OverlayFilter:
             else:
                 removed[name][key] = desired.pop(key)
                 del self._uses[element]
-        with ExitStack() as steps:  # each family is applied, even if the kernel refuses the other
+        with ExitStack() as steps:  # update each family, even if the kernel rejects the other family's change
             for family, (removed, added) in changes.items():
                 steps.callback(self._apply, family, removed, added)
 

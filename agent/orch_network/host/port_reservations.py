@@ -1,8 +1,11 @@
 """Prevents conflicts between published ports and processes on the host.
 
 NAT redirects a published port even if a process listens on it, so publishing port 22 would lock users out. A port is
-therefore published only after a socket has been bound to it. That socket also keeps other processes off the port.
-It is bound even if the node lacks the address, which may arrive at any time, as in a failover.
+therefore published only after a socket has been bound to it. That socket also stops other processes from binding the
+port.
+
+The socket is bound even if the node does not have the port's host address, because the address may be assigned at any
+time, as in a failover.
 """
 
 # pathlib is avoided to save memory.
@@ -21,18 +24,22 @@ from typing import NamedTuple
 
 from orch_network.addresses import IPV4, IPV6, Family, format_address, parse_address
 
-#: (host_ip, protocol, number), as ``PublishedPort.key``.
+#: Identifies a published port as (host_ip, protocol, number), like ``PublishedPort.key``.
 PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING, _UNCONNECTED = "0A", "07"
 _IP_FREEBIND = 15  # linux/in.h; it applies to IPv6 sockets too
 _MAPPED_PREFIX = bytes(10) + b"\xff\xff"
-#: These identify the command lines of the proxy, the keeper and orch's HAProxy. Their listeners are not conflicts.
+#: Strings that identify the command lines of the port proxy, the container shim and orch's HAProxy. The listeners of
+#: these processes are not conflicts.
 _OWN_COMMANDS = (b"orch_network.proxy.main", b"orch_agent.ingress.launcher", b"orch-routes.cfg")
 
 
 class _HostSocket(NamedTuple):
-    """A row of a table in /proc/net. The local address and the state are in its hexadecimal notation."""
+    """A socket on the host, as listed in a file such as /proc/net/tcp.
+
+    The local address and the state are in that file's hexadecimal notation.
+    """
 
     address: str
     port: int
@@ -41,7 +48,7 @@ class _HostSocket(NamedTuple):
 
 
 class PortReservations:
-    """The sockets that reserve published ports, and the ports that could not be reserved."""
+    """Reserves published ports by binding sockets to them, and tracks the ports that host processes already use."""
 
     def __init__(self) -> None:
         self._sockets: dict[PortKey, list[socket.socket]] = {}
@@ -49,14 +56,18 @@ class PortReservations:
         self.conflicts: dict[PortKey, str] = {}
 
     def reserve(self, key: PortKey, families: Collection[Family]) -> bool:
-        """Reserves a port unless it is already reserved. Returns False if a host process is using it."""
+        """Reserves a published port by binding a socket to it. Returns False if a host process is using the port.
+
+        Reserving a port again has no effect, unless its address families have changed.
+        """
         held = self._sockets.get(key)
         if held is not None:
             host_ip, _, _ = key
             has_same_families = {sock.family for sock in held} == {family.number for family in families}
             if host_ip or has_same_families:
                 return True
-            # The port moved to a network with different families. The proxy may need the one that is released.
+            # The port moved to a network with different address families. Release all its sockets, because the port
+            # proxy may need to listen in the family that the network lacks.
             self.release(key)
         used_by = ""
         try:
@@ -71,7 +82,10 @@ class PortReservations:
         return not used_by
 
     def probe(self, key: PortKey) -> str:
-        """Returns the process that uses a port, or "" if the port is free or already published."""
+        """Checks whether a host process uses a port, without reserving the port.
+
+        Returns a description of the process, or "" if the port is free or orch has already published it.
+        """
         is_published_at_any_address = any(held[1:] == key[1:] for held in self._sockets)
         if is_published_at_any_address:
             return ""
@@ -84,24 +98,28 @@ class PortReservations:
         return ""
 
     def release(self, key: PortKey) -> None:
-        """Releases a port."""
+        """Closes the sockets that reserve a port, and forgets any conflict that was recorded for the port."""
         self.conflicts.pop(key, None)
         for held in self._sockets.pop(key, ()):
             held.close()
 
     def retain(self, keys: Iterable[PortKey]) -> None:
-        """Releases all ports except the given ones."""
+        """Releases the reservations of all ports except the given ones."""
         for key in {*self._sockets, *self.conflicts} - set(keys):
             self.release(key)
 
 
 def _is_in_use(key: PortKey, failure: OSError) -> bool:
-    """A bind that fails for another reason, as on a link-local address, does not show that the port is free."""
+    """Returns whether another socket is using a port, given the error with which binding the port failed.
+
+    For errors other than EADDRINUSE, as on a link-local address, the port may still be in use, so the host's sockets
+    are searched.
+    """
     return failure.errno == errno.EADDRINUSE or any(_sockets_at(key))
 
 
 def lacks_address(host_ip: str) -> bool:
-    """Returns whether a port is published on an address that the node does not have at present."""
+    """Returns whether ``host_ip``, the host address of a published port, is currently not an address of this node."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host_ip else socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.bind((host_ip, 0))
@@ -111,9 +129,9 @@ def lacks_address(host_ip: str) -> bool:
 
 
 def bind_port(key: PortKey, families: Collection[Family]) -> list[socket.socket]:
-    """Binds a TCP or UDP port on its host address, or on the wildcard address of each family.
+    """Binds sockets to a TCP or UDP port, on its host address or else on the wildcard address of each family.
 
-    Returns no sockets for other protocols.
+    Returns the bound sockets, or an empty list for other protocols.
 
     Raises:
         OSError: The port is in use (EADDRINUSE), or the address cannot be bound.
@@ -143,12 +161,15 @@ def _bind(sock: socket.socket, host: str, number: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
     sock.bind((host, number))
-    # This socket never listens, so with the option still set, another process could bind the port too.
+    # This socket never listens, so if SO_REUSEADDR stayed set, another process could bind the port too.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
 
 def find_port_owner(key: PortKey) -> str:
-    """Describes a process that uses a port, as in "nginx (pid 812)". Returns "" if only parts of orch do."""
+    """Returns a description of the host process that uses a port, such as "nginx (pid 812)".
+
+    Returns "" if only orch's own processes use the port, and "an unknown process" if no owner can be found.
+    """
     inodes = set(_sockets_at(key))
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process may have exited
@@ -162,7 +183,10 @@ def find_port_owner(key: PortKey) -> str:
 
 
 def is_listened_on(number: int) -> bool:
-    """Returns whether any socket listens on a TCP port. One that merely reserves a published port does not."""
+    """Returns whether any socket on the host listens on this TCP port.
+
+    A socket that only reserves a published port does not count, because it is bound but never listens.
+    """
     return any(_sockets_at(("", "tcp", number)))
 
 
@@ -173,7 +197,10 @@ def _open_files(pid: str) -> Iterable[str]:
 
 
 def server_ports(protocol: str) -> dict[int, set[bytes]]:
-    """Returns the ports of the TCP or UDP sockets that take packets from anyone, each with its addresses."""
+    """Returns the ports on which the host has servers, each with the packed addresses to which they are bound.
+
+    A server is a listening socket if ``protocol`` is "tcp", and an unconnected socket if it is "udp".
+    """
     ports: dict[int, set[bytes]] = {}
     for sock in _sockets(protocol):
         if sock.state in (_LISTENING, _UNCONNECTED):
@@ -182,7 +209,7 @@ def server_ports(protocol: str) -> dict[int, set[bytes]]:
 
 
 def _sockets_at(key: PortKey) -> Iterable[str]:
-    """Yields the sockets bound to a port, in the format of the links in /proc/PID/fd."""
+    """Yields the host's sockets that use a port, each as "socket:[INODE]" like the symlinks in /proc/PID/fd."""
     host_ip, protocol, number = key
     for sock in _sockets(protocol):
         if sock.port != number:
@@ -192,9 +219,9 @@ def _sockets_at(key: PortKey) -> Iterable[str]:
 
 
 def _sockets(protocol: str) -> Iterable[_HostSocket]:
-    """Yields the UDP sockets or the TCP listeners of both families."""
+    """Yields the host's IPv4 and IPv6 sockets of one protocol: all UDP sockets, or the TCP sockets that listen."""
     for table in (protocol, f"{protocol}6"):
-        with contextlib.suppress(OSError):  # a host without IPv6
+        with contextlib.suppress(OSError):  # a host without IPv6 lacks the second file
             yield from _read_sockets(f"/proc/net/{table}", only_listeners=protocol != "udp")
 
 
@@ -212,14 +239,17 @@ def _read_sockets(path: str, *, only_listeners: bool) -> list[_HostSocket]:
 
 
 def _read_address(text: str) -> bytes:
-    """Decodes an address in /proc/net, which consists of 32-bit words in host byte order."""
+    """Converts a hexadecimal address from a file such as /proc/net/tcp to packed bytes.
+
+    The file lists addresses as 32-bit words in host byte order. An IPv4-mapped address is returned as IPv4.
+    """
     words = (int(text[start : start + 8], 16) for start in range(0, len(text), 8))
     return b"".join(word.to_bytes(4, sys.byteorder) for word in words).removeprefix(_MAPPED_PREFIX)
 
 
 def _overlaps(bound: bytes, published: bytes) -> bool:
     if len(bound) != len(published):
-        return bound == IPV6.any_address  # such a socket may take IPv4 too
+        return bound == IPV6.any_address  # an IPv6 wildcard socket may accept IPv4 too
     wildcard = bytes(len(bound))
     return bound == published or wildcard in (bound, published)
 

@@ -1,4 +1,4 @@
-"""Applies changes of published ports to the store, the host's tables, the routers and the proxy."""
+"""Applies changes of published ports to the stored state, the host's NAT tables, the routers and the port proxy."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ _KIND: Final = "port"
 
 
 class PortPublisher:
-    """The node's published ports.
+    """Manages the node's published ports, and keeps the host's NAT tables, the routers and the port proxy in step.
 
     Args:
         store: The desired state on disk.
         node: The host's links and tables.
-        proxy: Configures the proxy for the ports that need it.
+        proxy: Configures the port proxy for the ports that need it.
         routers: A live view of the routers by network ID.
         find_router: Returns a network's router, or raises UnknownObject.
-        flush_flows: Called after a change that may have removed backends.
+        flush_flows: Schedules a conntrack flush. Called after a change that may have removed backends.
     """
 
     def __init__(
@@ -52,27 +52,36 @@ class PortPublisher:
         self._flush_flows = flush_flows
 
     def for_network(self, network_id: str) -> dict[tuple[str, int], PublishedPort]:
-        """Returns a network's published ports by (protocol, published)."""
+        """Returns the published ports that lead to one network, keyed by (protocol, published port number)."""
         return {(port.protocol, port.published): port for port in self.ports.values() if port.network_id == network_id}
 
     def load(self) -> None:
-        """Loads the ports from disk at startup. Call ``restore`` after the routers have been restored."""
+        """Loads the published ports from disk at startup. Call ``restore`` after the routers have been restored."""
         for port in self._store.load(_KIND, read_port):
             if port.network_id in self._routers:
                 self.ports[port.key] = port
 
     def restore(self) -> None:
-        """Passes the loaded ports to the host. The next reconciliation applies them and configures the proxy."""
+        """Reserves the ports that `load` has read, and adds them to the desired state of the host's NAT tables.
+
+        The next reconciliation applies them to the kernel and configures the port proxy.
+        """
         self._node.add_desired(self.ports.values(), self._routers)
 
     def retry_reservations(self) -> list[tuple[str, str]]:
-        """Publishes ports that host processes have released. Returns the repairs as (kind, detail)."""
+        """Publishes the ports that were blocked by a host process and are now free, and reconfigures the port proxy.
+
+        Returns a (kind, detail) pair for each port that became free.
+        """
         repairs = self._node.retry_reservations(self.ports.values(), self._routers)
         self._configure_proxy()
         return repairs
 
     def remove_all(self) -> None:
-        """Clears the ports and stops the proxy. The caller removes the host's tables and the routers."""
+        """Forgets all published ports and stops the port proxy.
+
+        The caller removes the host's tables and the routers.
+        """
         self.ports.clear()
         self._proxy.remove()
 
@@ -82,7 +91,13 @@ class PortPublisher:
         self._proxy.set_ports([port for key, port in self.ports.items() if key not in taken], self._routers)
 
     def set_all(self, ports: tuple[PublishedPort, ...]) -> None:
-        """Replaces all published ports."""
+        """Replaces all of the node's published ports, in the stored state, the routers, the host and the port proxy.
+
+        Raises:
+            Conflict: A port is listed twice with different settings, or has two targets in one network.
+            InvalidRequest: An endpoint is outside its port's network.
+            UnknownObject: A port's network is not on this node.
+        """
         desired: dict[PortKey, PublishedPort] = {}
         by_number: dict[int, list[PublishedPort]] = {}
         for port in ports:
@@ -111,7 +126,14 @@ class PortPublisher:
             self.remove(*key)
 
     def put(self, port: PublishedPort) -> None:
-        """Adds or replaces a published port."""
+        """Adds or replaces one published port, in the stored state, its router, the host and the port proxy.
+
+        Raises:
+            Conflict: The port has a different target on another host address.
+            InvalidRequest: An endpoint is outside the port's network.
+            NetworkLimitExceeded: The node has too many published ports.
+            UnknownObject: The port's network is not on this node.
+        """
         current = self.ports.get(port.key)
         if current == port:
             return
@@ -139,11 +161,12 @@ class PortPublisher:
         if current is None or current.network_id != port.network_id:
             _check_port(port, [other for key, other in self.ports.items() if key != port.key], router)
         elif replace(port, endpoints=current.endpoints) == current:
-            # Only the endpoints change, and the known ones have been checked.
+            # Only the endpoints have changed, so check just the new endpoints.
             new_endpoints = tuple(set(port.endpoints).difference(current.endpoints))
             _check_port(replace(port, endpoints=new_endpoints), (), router)
         else:
-            # A port on several host addresses gets its new target one address at a time, so the others may differ.
+            # A port on several host addresses gets its new target one address at a time, so do not compare it with its
+            # entries for the other addresses.
             _check_port(port, (), router)
 
     def _is_fully_proxied(self, port: PublishedPort) -> bool:
@@ -164,19 +187,24 @@ class PortPublisher:
         self._flush_flows()
 
     def _withdraw(self, port: PublishedPort) -> None:
-        """Removes a port from its router, unless it is still published on another host address."""
+        """Removes a port from its network's router, unless the port is still published on another host address."""
         key = (port.protocol, port.published)
         if key not in self.for_network(port.network_id):
             self._routers[port.network_id].remove_port(key)
 
 
 def _proxy_settings(port: PublishedPort) -> tuple[int, str]:
-    """Returns the settings of a port that affect the proxy."""
+    """Returns the settings of a published port that affect the port proxy: (PROXY protocol version, network ID)."""
     return port.proxy_protocol, port.network_id
 
 
 def _check_port(port: PublishedPort, others: Iterable[PublishedPort], router: Router) -> None:
-    """Rejects a port that has endpoints outside its network, or a different target on another host address."""
+    """Validates a published port against its network and against the other published ports.
+
+    Raises:
+        InvalidRequest: One of the port's endpoints is outside the network.
+        Conflict: The same port in the same network has a different target on another host address.
+    """
     for address in port.endpoints:
         if router.state_for(parse_address(address, "endpoint")) is None:
             raise InvalidRequest(f"port {_describe(port)}: endpoint {address} is not in {router.subnets}")
@@ -201,5 +229,5 @@ def _describe(port: PublishedPort) -> str:
 
 
 def _store_key(port: PublishedPort) -> str:
-    """Returns the port's key in the store."""
+    """Returns the key under which a published port is saved in the store of desired state."""
     return f"{port.host_ip or 'any'}+{port.protocol}+{port.published}"

@@ -1,4 +1,7 @@
-"""Creates and checks the node's ends of the uplinks. Each `netlink` is a socket in the node's namespace."""
+"""Creates, configures and checks uplinks, the veth links between the host and the routers, on the host's side.
+
+Every ``netlink`` argument is a socket in the host's namespace.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,19 @@ _LOOPBACK6 = bytes(15) + b"\1"
 
 
 def uplink_name(root: str, network_id: str) -> str:
-    """Returns the 12-character name of the node's end of an uplink, which is unique per root and network."""
+    """Returns the 12-character interface name of the host's end of a network's uplink.
+
+    The name is a hash of the network process's root directory and the network's ID, so it is unique for that pair.
+    """
     return limits.UPLINK_PREFIX + short_digest(f"{root}\0{network_id}".encode(), 4)
 
 
 def free_uplink(used: Collection[int]) -> Uplink:
-    """Returns the lowest unused subnet for an uplink."""
+    """Returns the uplink (host-to-router subnet) with the lowest index that is not in ``used``.
+
+    Raises:
+        NetworkLimitExceeded: All indexes are in use.
+    """
     for index in range(limits.MAX_NETWORKS):
         if index not in used:
             return Uplink(index)
@@ -32,7 +42,7 @@ def free_uplink(used: Collection[int]) -> Uplink:
 
 
 def create(netlink: NetlinkSocket, router: Router) -> None:
-    """Creates a router's uplink, replacing any leftover link of the same name."""
+    """Creates and configures the veth pair between the host and a router, replacing any leftover link of that name."""
     near = rt.LinkEnd(router.link_name, router.uplink.node_mac)
     far = rt.LinkEnd(limits.ROUTER_UPLINK, router.uplink.router_mac, netns_fd=router.fd)
     request = rt.create_veth(near, far, router.network.mtu)
@@ -49,7 +59,7 @@ def create(netlink: NetlinkSocket, router: Router) -> None:
 
 
 def configure(netlink: NetlinkSocket, router: Router, index: int) -> None:
-    """Brings an uplink up, with its settings, addresses, neighbours and routes."""
+    """Brings up the host's end of a router's uplink, and sets its sysctls, MTU, addresses, neighbours and routes."""
     # Sysctls come first. If IPv6 is disabled on the host, the link rejects addresses until it is enabled.
     for name, value in _uplink_sysctls(router).items():
         netns.write_sysctl(name, value)
@@ -65,7 +75,7 @@ def configure(netlink: NetlinkSocket, router: Router, index: int) -> None:
 
 
 def read_entries(netlink: NetlinkSocket, families: Collection[Family]) -> set[object]:
-    """Returns the host's addresses, routes and IPv6 neighbours."""
+    """Returns the host's addresses, orch's routes and the static IPv6 neighbours in one set, for `is_configured`."""
     entries: set[object] = set()
     for family in families:
         entries.update(map(rt.read_address, netlink.dump(rt.list_addresses(family))))
@@ -76,7 +86,11 @@ def read_entries(netlink: NetlinkSocket, families: Collection[Family]) -> set[ob
 
 
 def is_configured(router: Router, link: rt.Link, entries: set[object]) -> bool:
-    """Returns whether an uplink is as `configure` leaves it. ``entries`` come from `read_entries`."""
+    """Returns whether the host's end of a router's uplink is up and fully configured.
+
+    It checks the MTU, sysctls, addresses, neighbours and routes. ``entries`` is the host's current state, as returned
+    by `read_entries`.
+    """
     if not link.is_up or link.mtu != router.network.mtu:
         return False
     if any(netns.read_sysctl(name) != value for name, value in _uplink_sysctls(router).items()):
@@ -100,18 +114,25 @@ def _uplink_sysctls(router: Router) -> dict[str, str]:
 
 
 def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
-    """Returns the address and prefix length of the node's end in each family."""
+    """Returns the (address, prefix length) of the host's end of a router's uplink, for each address family."""
     return [(router.uplink.node_address(family), router.uplink.prefix_length(family)) for family in router.families]
 
 
 def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
-    """Returns the router's static IPv6 neighbour entries, which replace neighbour discovery."""
+    """Returns the host's static neighbour entries for a router's IPv6 uplink addresses.
+
+    These entries make neighbour discovery unnecessary.
+    """
     addresses = router.uplink.router_addresses(IPV6) if router.has_ipv6 else []
     return [rt.Neighbour(index, address, router.uplink.router_mac) for address in addresses]
 
 
 def _uplink_routes(router: Router, index: int) -> list[rt.Route]:
-    """Returns the uplink's routes in the local table, which outranks what DHCP or a router advertisement adds."""
+    """Returns the host's routes to a router's uplink addresses.
+
+    They are in the local routing table, so that they take precedence over any route that DHCP or a router advertisement
+    adds.
+    """
     routes = [
         rt.Route(address, family.bits, index, table=rt.RT_TABLE_LOCAL)
         for family in router.families

@@ -27,7 +27,8 @@ _UDP = bytes((17,))
 _FILTER, _FILTER_ORIG_FLAGS, _FILTER_BY_PROTOCOL = 25, 1, 1 << 3
 _SOURCE_PORT_HEADER = attribute(_PROTO_SOURCE, bytes(2))[:4]
 _DESTINATION_PORT_HEADER = attribute(_PROTO_DESTINATION, bytes(2))[:4]
-#: Finds the ports of an entry without parsing it: the two bytes after such a header. Other bytes can match too.
+#: Finds the ports of an entry without parsing it, as the two bytes after the header of a port attribute. Other bytes
+#: can match too, so it serves only as a prefilter.
 _PORTS = re.compile(
     b"(?:%b|%b)(?=(..))" % (re.escape(_SOURCE_PORT_HEADER), re.escape(_DESTINATION_PORT_HEADER)), re.DOTALL
 )
@@ -36,7 +37,10 @@ _GET_STATISTICS, _ENTRIES = (1 << 8) | 5, 1
 
 @dataclass(frozen=True, slots=True)
 class Direction:
-    """One direction of a flow. The ports are empty if the protocol has none."""
+    """A conntrack tuple: the addresses, protocol and ports of one direction of a flow, as raw bytes.
+
+    The ports are empty if the protocol has none.
+    """
 
     source: bytes
     destination: bytes
@@ -64,7 +68,7 @@ class Direction:
         return int.from_bytes(self.destination_port, "big")
 
     def opposite(self, family: Family) -> bytes:
-        """Encodes the tuple of the opposite direction."""
+        """Encodes this conntrack tuple as netlink attributes, with its source and destination swapped."""
         address = attribute(_IP_SOURCE[family], self.destination) + attribute(_IP_DESTINATION[family], self.source)
         protocol = attribute(_PROTO_NUMBER, self.protocol)
         protocol += attribute(_PROTO_SOURCE, self.destination_port) + attribute(_PROTO_DESTINATION, self.source_port)
@@ -73,7 +77,11 @@ class Direction:
 
 @dataclass(slots=True)
 class FlushResult:
-    """The number of entries that ``flush_flows`` deleted, and the flows of released addresses among them."""
+    """The result of `flush_flows`.
+
+    ``count`` is the number of deleted conntrack entries. ``directions`` has both tuples of each deleted flow that
+    involved a removed task, so that the caller can delete the host's entries for the same flows.
+    """
 
     count: int = 0
     #: The number of entries that were kept because a reply is in flight.
@@ -82,9 +90,13 @@ class FlushResult:
 
 
 def _list(netlink: NetlinkSocket, family: Family, protocol: bytes = b"") -> list[bytes]:
-    """Returns the entries, or only those of a protocol. Linux before 5.8 returns all of them anyway."""
+    """Dumps the raw conntrack entries of one address family, optionally only those of one IP protocol.
+
+    Linux before 5.8 ignores the protocol filter, and returns all entries.
+    """
     selector = struct.pack(">BBH", family.number, 0, 0)
-    # A dump walks the table that all namespaces share, which takes about 10 ms however few entries are ours.
+    # Skip the dump if this namespace has no entries. A dump walks the table that all namespaces share, which takes
+    # about 10 ms however few of the entries belong to this namespace.
     (statistics,) = netlink.query(Request("count tracked connections", _GET_STATISTICS, 0, selector))
     if not any(parse_attributes(statistics, 4)[_ENTRIES]):
         return []
@@ -95,7 +107,7 @@ def _list(netlink: NetlinkSocket, family: Family, protocol: bytes = b"") -> list
 
 
 def tracked_addresses(netlink: NetlinkSocket, family: Family) -> set[bytes]:
-    """Returns the client and server addresses of all tracked flows."""
+    """Returns the client and server addresses of all conntrack entries in the socket's namespace."""
     entries = (parse_attributes(body, 4) for body in _list(netlink, family))
     return {Direction.read(entry.get(kind, b""), family).source for entry in entries for kind in _DIRECTIONS}
 
@@ -108,7 +120,7 @@ def flush_flows(
     *,
     spare_unanswered: bool = False,
 ) -> FlushResult:
-    """Deletes the entries of stale flows, so that their next packet is balanced again.
+    """Deletes the conntrack entries of flows to removed backends and tasks, so that they are balanced again.
 
     Args:
         netlink: A NETLINK_NETFILTER socket in the namespace.
@@ -147,7 +159,10 @@ def flush_flows(
 
 
 def flush_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
-    """Deletes unanswered, untranslated entries whose original direction satisfies ``matches``."""
+    """Deletes the conntrack entries that have neither NAT nor a reply, and whose original tuple satisfies ``matches``.
+
+    This lets flows recover that began while the NAT rules were missing.
+    """
     deletions = []
     for body in _list(netlink, family):
         entry = parse_attributes(body, 4)
@@ -164,13 +179,16 @@ def flush_udp(
     ports: Collection[int] | None,
     is_stale: Callable[[Direction, Direction], bool],
 ) -> int:
-    """Deletes UDP entries, which would otherwise keep their translation for as long as their sender keeps sending.
+    """Deletes the conntrack entries of the UDP flows that ``is_stale`` selects.
+
+    A UDP flow would otherwise keep its old NAT mapping for as long as its client keeps sending.
 
     Args:
         netlink: A NETLINK_NETFILTER socket in the namespace.
         family: The address family.
-        ports: Only flows that have one of these ports are examined. None means all.
-        is_stale: Gets the original direction and the reply direction of each such flow.
+        ports: Only flows that have one of these ports are examined. None means all flows.
+        is_stale: Called with the original tuple and the reply tuple of each examined flow. Returns whether to delete
+            it.
 
     Returns:
         The number of deleted entries.
@@ -190,7 +208,7 @@ def flush_udp(
 
 
 def _awaits_reply(entry: dict[int, bytes]) -> bool:
-    """Returns whether the kernel has counted fewer reply packets than request packets."""
+    """Returns whether a conntrack entry has counted fewer reply packets than request packets, so a reply may be due."""
     original, reply = (
         int.from_bytes(parse_attributes(entry.get(kind, b"")).get(_PACKETS, b""), "big")
         for kind in (_COUNTERS_ORIG, _COUNTERS_REPLY)
@@ -201,10 +219,11 @@ def _awaits_reply(entry: dict[int, bytes]) -> bool:
 def flush_uplink_flows(
     netlink: NetlinkSocket, family: Family, directions: Collection[Direction], through: Collection[bytes]
 ) -> None:
-    """Deletes the entries of the same flows in the namespace at the other end of an uplink.
+    """Deletes the host's conntrack entries for flows that have been deleted in a router and that crossed its uplink.
 
-    ``through`` has the router's uplink addresses. Reversing a tuple that is addressed to one identifies the host's
-    entry, for both inbound and outbound connections.
+    ``directions`` are the tuples of the router's entries, and ``through`` has the router's uplink addresses. If a tuple
+    is addressed to one of these addresses, its reverse identifies the host's entry, for both inbound and outbound
+    connections.
     """
     netlink.execute(
         [
@@ -224,7 +243,10 @@ def _delete_entry(family: Family, entry: dict[int, bytes]) -> Request:
 
 
 def _delete_flow(family: Family, flow: bytes, entry_id: bytes = b"") -> Request:
-    """Builds a deletion. With an ID, it spares a newer entry that has the same addresses and ports."""
+    """Builds the netlink request that deletes the conntrack entry with the original tuple ``flow``.
+
+    If ``entry_id`` is given, a newer entry with the same addresses and ports is not deleted by mistake.
+    """
     selector = struct.pack(">BBH", family.number, 0, 0) + nested(_TUPLE_ORIG, flow)
     if entry_id:
         selector += attribute(_ID, entry_id)

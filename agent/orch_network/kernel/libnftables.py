@@ -1,8 +1,8 @@
 """Runs commands in nft's language through the host's libnftables.
 
-Use it only in a network namespace that orch has just created. The library first parses the sets of all tables in the
-namespace, and trusts what it finds: version 1.0.6 crashes on sets that nft 1.1.3 has made. Any program on the host can
-have such sets, and a task with NET_ADMIN can craft worse ones.
+Use this module only in a network namespace that orch has just created. The library first parses the sets of all tables
+in the namespace without validating them: version 1.0.6 crashes on sets that nft 1.1.3 has made. Any software on the
+host can create such sets, and a task with NET_ADMIN can craft worse ones.
 
 Source: libnftables(3).
 """
@@ -24,10 +24,11 @@ _LIBRARY = "libnftables.so.1"
 
 
 class _LowDescriptor:
-    """Reserves a low descriptor number for the library's socket.
+    """Keeps a low file descriptor number in reserve for the netlink socket of libnftables.
 
     The library waits with select(2), and aborts the process if the socket's number is 1024 or more. It also exits if it
-    cannot open the socket. Tasks, published ports and DNS queries can take all other numbers.
+    cannot open the socket. Without the reservation, tasks, published ports and DNS queries could use up all low
+    numbers.
     """
 
     def __init__(self) -> None:
@@ -38,7 +39,10 @@ class _LowDescriptor:
             self._placeholder = os.open(os.devnull, os.O_RDONLY)
 
     def release(self) -> None:
-        """Frees the number. The kernel gives the lowest free one to the next socket."""
+        """Closes the placeholder descriptor, so that the socket which libnftables opens next gets a low number.
+
+        This works because the kernel always assigns the lowest free number.
+        """
         if self._placeholder is not None:
             os.close(self._placeholder)
             self._placeholder = None
@@ -49,10 +53,13 @@ _low_descriptor = _LowDescriptor()
 
 @cache
 def load() -> ctypes.CDLL:
-    """Returns the library. The first call must come before the process has opened many descriptors.
+    """Loads libnftables on the first call, and returns the library.
+
+    The first call also reserves a low file descriptor for the library, so it must come before the process has opened
+    many descriptors.
 
     Raises:
-        NetworkError: The host lacks it.
+        NetworkError: The library is not installed on the host.
     """
     try:
         library = ctypes.CDLL(_LIBRARY)
@@ -67,7 +74,7 @@ def load() -> ctypes.CDLL:
 
 
 def run(commands: str, description: str, beside: NetlinkSocket) -> None:
-    """Runs commands as one transaction, in the network namespace of the socket ``beside``.
+    """Runs nft commands through libnftables as one transaction, in the network namespace of the socket ``beside``.
 
     Raises:
         KernelError: The library or the kernel refused a command, and nothing has changed.
@@ -82,7 +89,7 @@ def run(commands: str, description: str, beside: NetlinkSocket) -> None:
             os.close(namespace_fd)
         _low_descriptor.release()
         cleanup.callback(_low_descriptor.reserve)
-        # A context's socket and cache belong to one namespace and keep it alive, so each call has its own.
+        # A context's socket and cache belong to one namespace and keep it alive, so each call creates its own context.
         context = ctypes.c_void_p(library.nft_ctx_new(0))
         cleanup.callback(library.nft_ctx_free, context)
         library.nft_ctx_buffer_error(context)

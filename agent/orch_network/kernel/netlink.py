@@ -45,21 +45,25 @@ _NESTED = 0x8000
 _TYPE_MASK = 0x3FFF
 
 _BUFFER_BYTES = 4 << 20
-#: Shared by all sockets of this single-threaded process. A dump datagram has at most 32 KiB.
+#: The receive buffer that all sockets of this single-threaded process share. A dump datagram has at most 32 KiB.
 _receive_buffer = bytearray(64 << 10)
-#: Each acknowledgement takes about 800 bytes of the receive buffer, so this many cannot overflow it.
+#: The number of requests in one send. Each acknowledgement takes about 800 bytes of the socket's receive buffer, so
+#: this many cannot overflow it.
 _REQUESTS_PER_SEND = 128
 _DUMP_TRIES = 5
 _PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
 
 
 def attribute(kind: int, payload: bytes) -> bytes:
-    """Encodes an attribute, padded to four bytes. Raises ``struct.error`` if the payload exceeds 65,531 bytes."""
+    """Encodes a netlink attribute, padded to four bytes.
+
+    Raises ``struct.error`` if the payload exceeds 65,531 bytes.
+    """
     return _ATTRIBUTE.pack(len(payload) + 4, kind) + payload + _PADDING[len(payload) & 3]
 
 
 def nested(kind: int, *children: bytes) -> bytes:
-    """Encodes a nested attribute."""
+    """Encodes a netlink attribute that contains other, already encoded attributes."""
     return attribute(kind | _NESTED, b"".join(children))
 
 
@@ -69,12 +73,16 @@ def text(kind: int, value: str) -> bytes:
 
 
 def parse_attributes(payload: bytes, offset: int = 0) -> dict[int, bytes]:
-    """Returns attributes by type, without flags. The last duplicate wins, and a truncated tail is ignored."""
+    """Parses the netlink attributes from ``offset`` onwards, and returns their payloads by attribute type.
+
+    Flag bits are removed from the types. If a type occurs twice, the last attribute wins. A truncated attribute at the
+    end is ignored.
+    """
     return dict(iterate_attributes(payload, offset))
 
 
 def iterate_attributes(payload: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Yields all attributes in order, including duplicates."""
+    """Yields (type, payload) for each netlink attribute from ``offset`` onwards, in order and including duplicates."""
     end = len(payload)
     while offset + 4 <= end:
         length, kind = _ATTRIBUTE.unpack_from(payload, offset)
@@ -86,15 +94,15 @@ def iterate_attributes(payload: bytes, offset: int = 0) -> Iterator[tuple[int, b
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One message to the kernel."""
+    """A netlink request to the kernel, without its message header."""
 
     #: A description for error messages.
     description: str
-    #: nlmsg_type.
+    #: The message type (nlmsg_type).
     kind: int
-    #: nlmsg_flags without REQUEST and ACK.
+    #: The message flags (nlmsg_flags), without NLM_F_REQUEST and NLM_F_ACK, which are added when sending.
     flags: int
-    #: Family header and attributes.
+    #: The header of the netlink family, followed by the attributes.
     body: bytes
     #: Error numbers that count as success, such as EEXIST when adding or ESRCH when deleting.
     tolerated: frozenset[int] = field(default=frozenset())
@@ -131,14 +139,18 @@ class NetlinkSocket:
         return self._socket.fileno()
 
     def frame(self, request: Request, *, acknowledge: bool = True) -> tuple[int, bytes]:
-        """Encodes a request. Returns its sequence number and its bytes."""
+        """Encodes a request as a netlink message with the next sequence number. Returns (sequence number, message)."""
         self._sequence = (self._sequence + 1) & 0x7FFFFFFF
         flags = request.flags | NLM_F_REQUEST | (NLM_F_ACK if acknowledge else 0)
         header = _HEADER.pack(_HEADER.size + len(request.body), request.kind, flags, self._sequence, 0)
         return self._sequence, header + request.body + _PADDING[len(request.body) & 3]
 
     def execute(self, requests: Sequence[Request]) -> None:
-        """Executes all requests in order, and then raises the first error, if any."""
+        """Sends netlink requests to the kernel in order, and checks their acknowledgements.
+
+        A failed request does not stop the later requests. After the last request, the first failure is raised as a
+        KernelError.
+        """
         failures: list[KernelError] = []
         for start in range(0, len(requests), _REQUESTS_PER_SEND):
             failures += self._execute_at_once(requests[start : start + _REQUESTS_PER_SEND])
@@ -172,7 +184,7 @@ class NetlinkSocket:
             raise KernelError(description, failure.errno or errno.EIO) from failure
 
     def read_acknowledgements(self, description: str) -> list[tuple[int, int, str]]:
-        """Returns the acknowledgements in one datagram as (sequence, errno or 0, extended message)."""
+        """Reads one netlink datagram, and returns its acknowledgements as (sequence, errno or 0, error text)."""
         return [
             (sequence, *_acknowledgement(flags, body))
             for kind, flags, sequence, body in self._receive(description)
@@ -207,7 +219,11 @@ class NetlinkSocket:
         return messages
 
     def query(self, request: Request) -> list[bytes]:
-        """Sends a request whose response fits into one datagram, and returns the message bodies."""
+        """Sends a netlink request whose response fits into one datagram, and returns the response's message bodies.
+
+        Raises:
+            KernelError: The kernel rejected the request or did not respond.
+        """
         request_sequence, data = self.frame(request, acknowledge=False)
         self.send(data, request.description)
         bodies = []
@@ -220,7 +236,10 @@ class NetlinkSocket:
         return bodies
 
     def dump(self, request: Request) -> list[bytes]:
-        """Returns the message bodies of a dump. Retries if the table changes during the dump."""
+        """Sends a netlink dump request, and returns the body of each message in the response.
+
+        If the kernel's table changes during the dump, the dump is retried a few times before KernelError is raised.
+        """
         for _ in range(_DUMP_TRIES):
             bodies, interrupted = self._dump_once(request)
             if not interrupted:
@@ -253,7 +272,10 @@ class NetlinkSocket:
 
 
 def _acknowledgement(flags: int, body: bytes) -> tuple[int, str]:
-    """Parses a negated errno, the echo of the request (only its header if capped) and an optional explanation."""
+    """Parses a netlink acknowledgement, and returns its errno (0 for success) and the kernel's error text, if any.
+
+    The body consists of the negated errno, an echo of the request (only its header if capped) and optional attributes.
+    """
     (number,) = struct.unpack_from("=i", body)
     detail = ""
     if flags & _NLM_F_ACK_TLVS:

@@ -25,19 +25,22 @@ _SELF = "/proc/thread-self/ns/net"
 
 
 class Namespaces:
-    """Context managers that enter a network namespace and return to the original ("home") one."""
+    """Switches the calling thread into other network namespaces temporarily, and opens sockets in them.
+
+    The thread always returns to the "home" namespace, in which this object was created.
+    """
 
     def __init__(self) -> None:
         self.home_fd = os.open(_SELF, os.O_RDONLY | os.O_CLOEXEC)
         self._nsfs_device = os.fstat(self.home_fd).st_dev
 
     def close(self) -> None:
-        """Releases the reference to the home namespace."""
+        """Closes the descriptor of the home namespace, to which the context managers return."""
         os.close(self.home_fd)
 
     @contextlib.contextmanager
     def inside(self, namespace_fd: int) -> Iterator[None]:
-        """Runs the block in another namespace. The process exits if it cannot switch back."""
+        """Runs the ``with`` block in the given network namespace. The process exits if it cannot switch back."""
         setns(namespace_fd, CLONE_NEWNET)
         try:
             yield
@@ -46,9 +49,9 @@ class Namespaces:
 
     @contextlib.contextmanager
     def inside_new(self) -> Iterator[int]:
-        """Runs the block in a new namespace and yields its descriptor.
+        """Creates a network namespace, runs the ``with`` block inside it, and yields the namespace's descriptor.
 
-        The caller owns the descriptor, unless the block raises.
+        The caller must close the descriptor, unless the block raises an exception.
         """
         unshare(CLONE_NEWNET)
         namespace_fd = -1
@@ -96,7 +99,11 @@ class Namespaces:
 
 
 def open_namespace(path: str) -> int:
-    """Opens the namespace mounted at ``path``. The caller owns the descriptor."""
+    """Opens the namespace mounted at ``path``, and returns a descriptor that the caller must close.
+
+    Raises:
+        KernelError: The path cannot be opened.
+    """
     try:
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as failure:
@@ -104,7 +111,7 @@ def open_namespace(path: str) -> int:
 
 
 def namespace_of_socket(sock: socket.socket | NetlinkSocket) -> int:
-    """Opens the namespace of a socket with SIOCGSKNS. The caller owns the descriptor."""
+    """Returns a new descriptor for the network namespace of a socket (SIOCGSKNS). The caller must close it."""
     try:
         return fcntl.ioctl(sock.fileno(), _SIOCGSKNS)
     except OSError as failure:
@@ -118,7 +125,10 @@ def pin(namespace_fd: int, path: str) -> None:
 
 
 def release(path: str) -> None:
-    """Removes all mounts at ``path`` and deletes the file, if it exists."""
+    """Unmounts the namespace that is bind-mounted at ``path``, and deletes the mount point. Reverses `pin`.
+
+    Stacked mounts are all removed. Nothing happens if the path does not exist.
+    """
     while True:
         try:
             mounts.unmount(path, mounts.MNT_DETACH | mounts.UMOUNT_NOFOLLOW)

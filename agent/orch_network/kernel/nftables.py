@@ -1,7 +1,7 @@
 """Reads and atomically changes nftables tables over netlink.
 
-Chains, sets and rules are opaque here: libnftables compiles them, and this module can copy them between namespaces.
-Set elements are encoded here, because the library takes six times as long to read a large map.
+Chains, sets and rules are opaque here: libnftables compiles them, and this module can copy them between namespaces. Set
+elements are encoded and decoded here, because the library takes six times as long to read a large map.
 
 Operations apply to one address family (``ip`` or ``ip6``) unless stated otherwise.
 
@@ -46,7 +46,7 @@ _NEWSET, _GETSET = 0xA09, 0xA0A
 _NEWSETELEM, _GETSETELEM, _DELSETELEM = 0xA0C, 0xA0D, 0xA0E
 _GETGEN = 0xA10
 
-# Attributes. The first one of a table, chain, rule, set or list of elements is the name of the table.
+# Attribute numbers. Attribute 1 of a table, chain, rule, set or list of elements is always the table's name.
 _TABLE = 1
 _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 3, 4, 5, 7
 _HOOK_NUMBER, _HOOK_PRIORITY = 1, 2
@@ -60,7 +60,8 @@ _LIST_ITEM = 1
 _ELEMENT_KEY, _ELEMENT_DATA, _ELEMENT_TIMEOUT = 1, 2, 4
 _DATA_VALUE = 1
 _GENERATION_ID = 1
-# The attributes that define an object. The others in a dump, such as handles, are valid only in their namespace.
+# The attributes that define an object, and are copied to other namespaces. The remaining attributes in a dump, such as
+# handles, are valid only in their own namespace.
 _CHAIN_DEFINITION = (_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE)
 _RULE_DEFINITION = (_TABLE, _RULE_CHAIN, _RULE_EXPRESSIONS, _RULE_USERDATA)
 _SET_DEFINITION = (_TABLE, _SET_NAME, _SET_FLAGS, *_SET_TYPES_AND_LENGTHS, _SET_TIMEOUT, _SET_USERDATA)
@@ -71,7 +72,7 @@ _USERDATA_TYPEOF = (3, 4)  # the expressions for a set's key and data
 _TYPE_INTEGER = (4).to_bytes(4, "big")  # nft's datatype.h
 _MESSAGE_HEADER = 4
 _ATTRIBUTE_HEADER = 4
-#: Keeps each list attribute well below the maximum length of 65,535 bytes.
+#: The number of set elements in one message. It keeps the list attribute well below its limit of 65,535 bytes.
 _ELEMENTS_PER_MESSAGE = 512
 
 
@@ -87,7 +88,10 @@ class Hook(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """An nftables chain. It is a base chain if ``hook`` is set."""
+    """The declaration of an nftables chain, without its rules.
+
+    If ``hook`` is set, it is a base chain, and ``kind`` is its type, such as "filter" or "nat".
+    """
 
     name: str
     kind: str = ""
@@ -97,7 +101,7 @@ class Chain:
 
 @dataclass(frozen=True, slots=True)
 class ListedChain:
-    """A chain that the kernel has, in any program's table."""
+    """An nftables chain as listed by the kernel, with its table and policy. It may belong to another firewall."""
 
     #: The NFPROTO_* number of the table.
     family: int
@@ -107,7 +111,7 @@ class ListedChain:
 
 
 class Expression(NamedTuple):
-    """One step of a rule, such as "cmp"."""
+    """One expression of an nftables rule, such as "cmp", with its raw netlink attributes by type."""
 
     name: str
     attributes: dict[int, bytes]
@@ -115,7 +119,11 @@ class Expression(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Definitions:
-    """A table's objects as the kernel encodes them, by the name of the set or chain. A batch can add them elsewhere."""
+    """The sets, chains and rules of an nftables table in the kernel's encoding, for copying to another namespace.
+
+    Sets and chains are keyed by their names, and the rules by the name of their chain. `NftBatch` accepts the values as
+    they are.
+    """
 
     sets: dict[str, bytes]
     chains: dict[str, bytes]
@@ -127,7 +135,10 @@ def _body(family: int, *attributes: bytes) -> bytes:
 
 
 class NftBatch:
-    """A list of changes that the kernel applies atomically."""
+    """A batch of nftables changes that the kernel applies atomically.
+
+    The methods only queue changes. `Nftables.commit` sends them.
+    """
 
     def __init__(self, description: str, family: Family = IPV4) -> None:
         self.description = description
@@ -138,36 +149,39 @@ class NftBatch:
         self.requests.append(Request(self.description, kind, flags, _body(self._family, *attributes)))
 
     def add_table(self, table: str) -> None:
-        """Creates a table unless it exists."""
+        """Queues the creation of a table. It is not an error if the table exists."""
         self._add(_NEWTABLE, NLM_F_CREATE, text(_TABLE, table))
 
     def delete_table(self, table: str) -> None:
-        """Deletes an existing table and its contents."""
+        """Queues the deletion of a table and its contents. The table must exist."""
         self._add(_DELTABLE, 0, text(_TABLE, table))
 
     def add_chain(self, definition: bytes) -> None:
-        """Creates a chain unless it exists."""
+        """Queues the creation of a chain from its encoded definition. It is not an error if the chain exists."""
         self._add(_NEWCHAIN, NLM_F_CREATE, definition)
 
     def delete_chain(self, table: str, chain: str) -> None:
-        """Deletes an existing, empty chain."""
+        """Queues the deletion of a chain, which must exist and be empty."""
         self._add(_DELCHAIN, 0, text(_TABLE, table), text(_CHAIN_NAME, chain))
 
     def flush_chain(self, table: str, chain: str) -> None:
-        """Deletes all rules of an existing chain."""
+        """Queues the deletion of all rules in a chain, which must exist."""
         self._add(_DELRULE, 0, text(_TABLE, table), text(_RULE_CHAIN, chain))
 
     def add_rule(self, definition: bytes) -> None:
-        """Appends a rule to its chain."""
+        """Queues a rule to be appended to the chain that its encoded definition names."""
         self._add(_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, definition)
 
     def add_set(self, definition: bytes) -> None:
-        """Creates a set or map unless it exists."""
+        """Queues the creation of a set or map from its encoded definition. It is not an error if the set exists."""
         unique_in_batch = len(self.requests).to_bytes(4, "big")
         self._add(_NEWSET, NLM_F_CREATE, definition, attribute(_SET_ID, unique_in_batch))
 
     def add_elements(self, table: str, name: str, elements: Mapping[bytes, bytes]) -> None:
-        """Adds elements whose keys do not exist yet. For a plain set, the values are empty."""
+        """Queues the insertion of elements into a set or map. Their keys must not exist yet.
+
+        ``elements`` maps keys to values. For a plain set, the values are empty.
+        """
         encoded = []
         for key, data in elements.items():
             head, middle = _element_frame(len(key), len(data))
@@ -175,17 +189,21 @@ class NftBatch:
         self._elements(_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, table, name, encoded)
 
     def add_expiring_elements(self, table: str, name: str, keys: Iterable[bytes], timeout_ms: int) -> None:
-        """Adds elements that do not exist yet to a set with timeouts. With a timeout of 0, they would never expire."""
+        """Queues the insertion of set elements that the kernel removes after ``timeout_ms``.
+
+        The set must support timeouts, and the keys must not exist yet. With a timeout of 0, the elements would never
+        expire.
+        """
         timeout = attribute(_ELEMENT_TIMEOUT, timeout_ms.to_bytes(8, "big"))
         encoded = [nested(_LIST_ITEM, _value(_ELEMENT_KEY, key), timeout) for key in keys]
         self._elements(_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, table, name, encoded)
 
     def flush_set(self, table: str, name: str) -> None:
-        """Deletes all elements of an existing set."""
+        """Queues the deletion of all elements of a set, which must exist."""
         self._add(_DELSETELEM, 0, text(_TABLE, table), text(_SET_NAME, name))
 
     def delete_elements(self, table: str, name: str, keys: Iterable[bytes]) -> None:
-        """Deletes elements, all of which must exist."""
+        """Queues the deletion of the set elements with these keys, all of which must exist."""
         self._elements(_DELSETELEM, 0, table, name, [_element_frame(len(key), 0)[0] + key for key in keys])
 
     def _elements(self, kind: int, flags: int, table: str, name: str, encoded: list[bytes]) -> None:
@@ -196,7 +214,10 @@ class NftBatch:
 
 @lru_cache(maxsize=64)
 def _element_frame(key_bytes: int, data_bytes: int) -> tuple[bytes, bytes]:
-    """Returns the key and data headers, which are the same for every element of a set."""
+    """Returns the netlink attribute headers that precede the key and the data of a set element with these sizes.
+
+    The headers are the same for every element of a set, so they are cached.
+    """
     data = _value(_ELEMENT_DATA, bytes(data_bytes)) if data_bytes else b""
     element = nested(_LIST_ITEM, _value(_ELEMENT_KEY, bytes(key_bytes)), data)
     header_bytes = 3 * _ATTRIBUTE_HEADER
@@ -209,9 +230,11 @@ def _value(kind: int, value: bytes) -> bytes:
 
 @dataclass(slots=True)
 class _Generation:
-    """Detects other programs' changes without reading the ruleset.
+    """The bookkeeping that detects changes to nftables by other software, without reading the whole ruleset.
 
-    The kernel counts the transactions of a namespace. If orch's own commits explain that count, nobody else made one.
+    The kernel's generation number counts the transactions in a namespace. If orch's own commits account for that
+    number, nobody else has changed anything. ``expected`` is the number that the kernel should report, or None if a
+    full repair is needed.
     """
 
     expected: int | None = None
@@ -220,7 +243,7 @@ class _Generation:
 
 
 class Nftables:
-    """The tables of one address family, in the namespace where this object was created."""
+    """Reads and changes the nftables tables of one address family, in the namespace where this object was created."""
 
     def __init__(
         self, family: Family = IPV4, netlink: NetlinkSocket | None = None, generation: _Generation | None = None
@@ -230,17 +253,25 @@ class Nftables:
         self._generation = generation or _Generation()
 
     def for_family(self, family: Family) -> Nftables:
-        """Returns a view of another family's tables that shares this socket."""
+        """Returns an `Nftables` object for another address family, which shares this object's netlink socket."""
         return Nftables(family, self.netlink, self._generation)
 
     def is_in_sync(self) -> bool:
-        """Returns whether only orch has changed the ruleset since the last full repair, and no commit has failed."""
+        """Returns whether the nftables ruleset is known to match the desired state, so that a repair can be skipped.
+
+        That is the case if, since the last full repair, only orch has changed the ruleset, no commit has failed and
+        `invalidate` has not been called.
+        """
         expected = self._generation.expected
         return expected is not None and expected == self.read_generation()
 
     @contextlib.contextmanager
     def full_repair(self) -> Iterator[None]:
-        """Wraps a full repair of the namespace, after which ``is_in_sync`` detects changes by other programs."""
+        """A context manager around a full repair of the namespace's tables, which marks them as in sync afterwards.
+
+        It records the kernel's generation number, so that `is_in_sync` can detect later changes by other software. If a
+        commit fails inside the block, the tables stay marked as out of sync.
+        """
         generation = self._generation
         generation.expected = None
         before = self.read_generation()
@@ -250,16 +281,19 @@ class Nftables:
             generation.expected = before + generation.commits - commits
 
     def invalidate(self) -> None:
-        """Forces a full repair. Call it when the desired rules change."""
+        """Marks the tables as out of sync, so that the next repair compares them fully.
+
+        Call it when the rules change.
+        """
         self._generation.expected = None
 
     def read_generation(self) -> int:
-        """Returns a number that changes with every change to any table of the namespace."""
+        """Returns the kernel's nftables generation number, which changes with every transaction in the namespace."""
         (body,) = self.netlink.query(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
         return int.from_bytes(parse_attributes(body, _MESSAGE_HEADER)[_GENERATION_ID], "big")
 
     def batch(self, description: str) -> NftBatch:
-        """Returns an empty batch for this family."""
+        """Returns an empty batch of nftables changes for this family. ``description`` appears in error messages."""
         return NftBatch(description, self.family)
 
     def close(self) -> None:
@@ -282,7 +316,7 @@ class Nftables:
             generation.expected += 1
 
     def _send(self, batch: NftBatch) -> None:
-        """Sends a batch and reads the result.
+        """Sends a batch of nftables changes to the kernel, and raises KernelError unless the kernel acknowledges it.
 
         Only the last request asks for an acknowledgement, because kernels before 6.10 do not acknowledge the end of a
         batch. The kernel reports errors in other requests regardless. A missing response is an error.
@@ -316,7 +350,7 @@ class Nftables:
         return {each.chain.name: each.chain for each in self.all_chains() if (each.family, each.table) == own}
 
     def all_chains(self) -> list[ListedChain]:
-        """Returns the chains of all tables of this family and of inet."""
+        """Returns the chains of all tables in this family and in inet, including those of other firewalls."""
         found = []
         for family in (self.family.number, NFPROTO_INET):
             request = Request("list nftables chains", _GETCHAIN, 0, _body(family))
@@ -324,14 +358,20 @@ class Nftables:
         return found
 
     def rules(self, family: int, table: str, chain: str) -> Iterator[list[Expression]]:
-        """Yields the rules of a chain in any program's table. `family` is the table's NFPROTO_* number."""
+        """Yields each rule of a chain as a list of expressions. The table may belong to another firewall.
+
+        ``family`` is the table's NFPROTO_* number.
+        """
         query = _body(family, text(_TABLE, table), text(_RULE_CHAIN, chain))
         for body in self.netlink.dump(Request(f"list rules of chain {chain}", _GETRULE, 0, query)):
             expressions = parse_attributes(body, _MESSAGE_HEADER).get(_RULE_EXPRESSIONS, b"")
             yield [_read_expression(each) for _, each in iterate_attributes(expressions)]
 
     def rule_comments(self, table: str) -> dict[str, list[str]]:
-        """Returns the comment of each rule, or "", by chain and in order. Empty chains are left out."""
+        """Returns the comments of a table's rules, as a list in rule order for each chain name.
+
+        A rule without a comment appears as "". Chains without rules are left out.
+        """
         comments: dict[str, list[str]] = {}
         for rule in self._dump(f"list rules of table {table}", _GETRULE, table):
             chain = _text(rule.get(_RULE_CHAIN, b""))
@@ -343,18 +383,24 @@ class Nftables:
         return {_text(each.get(_SET_NAME, b"")) for each in self._dump(f"list sets of table {table}", _GETSET, table)}
 
     def elements(self, table: str, name: str) -> dict[bytes, bytes]:
-        """Returns the elements of a set or map. A missing set counts as empty."""
+        """Returns the elements of a set or map as raw {key: value}. A missing set counts as empty.
+
+        For a plain set, the values are empty.
+        """
         elements: dict[bytes, bytes] = {}
         for part in self._dump(f"list elements of {name}", _GETSETELEM, table, text(_SET_NAME, name)):
             elements.update(_read_elements(part.get(_LIST_ELEMENTS, b"")))
         return elements
 
     def definitions(self, table: str) -> Definitions:
-        """Returns the sets, chains and rules of a table, without elements."""
+        """Reads a table's sets, chains and rules in the kernel's encoding, so they can be copied to another namespace.
+
+        The elements of the sets are not included.
+        """
         description = f"read table {table}"
         found = Definitions(sets={}, chains={}, rules={})
         for element_set in self._dump(description, _GETSET, table):
-            # nft needs the expression only for a plain integer, whose type does not tell its size.
+            # nft needs a set's typeof expression only for a plain integer key, whose type does not tell its size.
             if element_set[_SET_KEY_TYPE] != _TYPE_INTEGER:
                 element_set[_SET_USERDATA] = _without_typeof(element_set.get(_SET_USERDATA, b""))
             found.sets[_text(element_set[_SET_NAME])] = _encode_only(element_set, _SET_DEFINITION)
@@ -367,7 +413,10 @@ class Nftables:
         return found
 
     def _dump(self, description: str, kind: int, table: str, *selectors: bytes) -> Iterator[dict[int, bytes]]:
-        """Yields the attributes of each object of a kind in a table. A missing table counts as empty."""
+        """Dumps one kind of object (such as rules or sets) from a table, and yields each object's netlink attributes.
+
+        A missing table counts as empty.
+        """
         query = _body(self.family.number, text(_TABLE, table), *selectors)
         for body in self.netlink.dump(Request(description, kind, 0, query, frozenset({errno.ENOENT}))):
             attributes = parse_attributes(body, _MESSAGE_HEADER)
@@ -380,10 +429,12 @@ def _encode_only(attributes: Mapping[int, bytes], kinds: Sequence[int]) -> bytes
 
 
 def _without_typeof(userdata: bytes) -> bytes:
-    """Removes the expressions from a set's user data, in which each item is a type byte, a length byte and a value.
+    """Returns an nftables set's user data without the ``typeof`` expressions for its key and data.
 
-    From version 1.1.2, the library stores them for every set, in a form that crashes an older nft. That would break
-    containers that bring their own nft to the host's network, such as fail2ban or a VPN.
+    From version 1.1.2, libnftables stores these expressions for every set, in a form that crashes an older nft. That
+    would break containers that run their own nft on the host's network, such as fail2ban or a VPN.
+
+    Each item of the user data is a type byte, a length byte and a value.
     """
     kept = b""
     while userdata:
@@ -412,16 +463,20 @@ def _read_expression(payload: bytes) -> Expression:
 
 
 def _read_comment(userdata: bytes) -> str:
-    """Parses a type byte, a length byte and the comment. Returns "" for a rule with other user data."""
+    """Returns the comment from an nftables rule's user data, or "" if the data does not start with a comment.
+
+    The data consists of a type byte, a length byte and the text.
+    """
     if len(userdata) < 2 or userdata[0] != _USERDATA_COMMENT:
         return ""
     return _text(userdata[2 : 2 + userdata[1]])
 
 
 def _read_elements(payload: bytes) -> Iterable[tuple[bytes, bytes]]:
-    """Parses a list of elements into (key, data) pairs.
+    """Parses a netlink list of nftables set elements into (key, data) pairs.
 
-    A map can have 100,000 elements. They usually all have the layout of the first, so that `struct` can unpack them.
+    A map can have 100,000 elements. Usually they all have the same layout as the first element, which allows a fast
+    path that unpacks them with `struct`.
     """
     if not payload:
         return ()
@@ -435,7 +490,10 @@ def _read_elements(payload: bytes) -> Iterable[tuple[bytes, bytes]]:
 
 
 def _all_have_length(attributes: bytes, length: int) -> bool:
-    """Returns whether all attributes are this long. Each begins with its length, in two bytes."""
+    """Returns whether every netlink attribute in a buffer is exactly ``length`` bytes long, without parsing them.
+
+    It compares the two-byte length fields at all multiples of ``length``.
+    """
     count, rest = divmod(len(attributes), length)
     if rest:
         return False

@@ -40,7 +40,8 @@ IFLA_NUM_TX_QUEUES, IFLA_NUM_RX_QUEUES = 31, 32
 IFLA_INFO_KIND, IFLA_INFO_DATA = 1, 2
 VETH_INFO_PEER = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
-#: Skips duplicate address detection, which blocks an IPv6 address for a second. orch's addresses are unique.
+#: The address flag that skips duplicate address detection, which would block an IPv6 address for a second. orch's
+#: addresses are known to be unique.
 IFA_F_NODAD = 0x02
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 7, 15
 RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
@@ -67,7 +68,11 @@ _EXISTS = frozenset({errno.EEXIST})
 
 @dataclass(frozen=True, slots=True)
 class LinkEnd:
-    """One end of a veth pair. ``index`` 0 lets the kernel choose; ``netns_fd`` -1 is the socket's own namespace."""
+    """The settings for one end of a new veth pair.
+
+    An ``index`` of 0 lets the kernel choose the interface index. A ``netns_fd`` of -1 means the namespace of the
+    netlink socket.
+    """
 
     name: str
     mac: bytes
@@ -76,10 +81,10 @@ class LinkEnd:
 
 
 def create_veth(near: LinkEnd, far: LinkEnd, mtu: int) -> Request:
-    """Builds a request for a veth pair whose far end is created directly in its namespace.
+    """Builds a request that creates a veth pair, with the far end directly in its target namespace.
 
-    Only the near end is up, because the kernel cannot bring up a peer during creation. Each end has one queue. The
-    default of one per possible CPU costs time and memory for every task.
+    Only the near end is up, because the kernel cannot bring up a peer during creation. Each end has one queue, because
+    the default of one queue per possible CPU costs time and memory for every task.
     """
     queues = attribute(IFLA_NUM_TX_QUEUES, _U32.pack(1)) + attribute(IFLA_NUM_RX_QUEUES, _U32.pack(1))
     far_parts = [_IFINFO.pack(AF_UNSPEC, 0, far.index, 0, 0), _link_attributes(far, mtu), queues]
@@ -106,9 +111,10 @@ def set_link_up(index: int, name: str) -> Request:
 
 
 def activate_link(index: int, name: str) -> Request:
-    """Builds a request that applies a pending carrier change. The link drops packets until then.
+    """Builds a request that makes the kernel apply a link's pending carrier change, so the link stops dropping packets.
 
-    Since Linux 6.8, reading a link has this effect. Older kernels apply the change a moment later.
+    The request only reads the link, which has this effect since Linux 6.8. Older kernels apply the change a moment
+    later in any case.
     """
     return Request(f"activate {name}", RTM_GETLINK, 0, _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0))
 
@@ -159,7 +165,11 @@ def _address_body(index: int, address: bytes, prefix_length: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A route. ``gateway`` is empty for an on-link route, and ``link`` is 0 for an unreachable route."""
+    """An entry of a kernel routing table.
+
+    ``link`` is the index of the outgoing interface, or 0 for an unreachable route. ``gateway`` is empty for an on-link
+    route, and ``source`` is the preferred source address, if any.
+    """
 
     destination: bytes
     prefix_length: int
@@ -194,7 +204,8 @@ def _route_body(route: Route) -> bytes:
     direct = route.kind == RTN_UNICAST and not route.gateway
     scope = RT_SCOPE_LINK if direct else RT_SCOPE_UNIVERSE
     flags = RTNH_F_ONLINK if route.gateway else 0
-    table = route.table if route.table < 256 else 0  # the header has one byte for it, and RTA_TABLE four
+    # the header's field has only one byte, so RTA_TABLE carries larger numbers
+    table = route.table if route.table < 256 else 0
     family = family_of(route.destination).number
     body = _ROUTE.pack(family, route.prefix_length, 0, 0, table, RTPROT_ORCH, scope, route.kind, flags)
     body += attribute(RTA_DST, route.destination) if route.prefix_length else b""
@@ -231,7 +242,10 @@ def delete_neighbour(neighbour: Neighbour) -> Request:
 
 @dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """A rule that selects a routing table, optionally by source or mark. ``only_specific`` skips default routes."""
+    """A policy routing rule (``ip rule``) that selects a routing table, optionally by source address or packet mark.
+
+    If ``only_specific`` is set, the rule ignores the table's default route.
+    """
 
     priority: int
     table: int
@@ -259,7 +273,7 @@ def add_rule(family: Family, rule: RoutingRule) -> Request:
 # ---- queries -------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A link as reported by the kernel."""
+    """A network interface as reported by the kernel."""
 
     index: int
     name: str
@@ -275,7 +289,7 @@ def list_links() -> Request:
 
 
 def read_link(body: bytes) -> Link:
-    """Parses a link message."""
+    """Parses the body of an rtnetlink link message into a `Link`."""
     _family, _kind, index, flags, _change = _IFINFO.unpack_from(body)
     attributes = parse_attributes(body, _IFINFO.size)
     name = attributes.get(IFLA_IFNAME, b"").rstrip(b"\0").decode()
@@ -285,7 +299,7 @@ def read_link(body: bytes) -> Link:
 
 
 def links_by_name(link: NetlinkSocket) -> dict[str, Link]:
-    """Returns all links in the socket's namespace."""
+    """Returns all network interfaces in the netlink socket's namespace, by name."""
     return {interface.name: interface for interface in map(read_link, link.dump(list_links()))}
 
 
@@ -295,7 +309,7 @@ def list_addresses(family: Family = IPV4) -> Request:
 
 
 class LinkAddress(NamedTuple):
-    """An address on the link with index ``link``."""
+    """An IP address and its prefix length, assigned to the interface with index ``link``."""
 
     link: int
     address: bytes
@@ -303,7 +317,7 @@ class LinkAddress(NamedTuple):
 
 
 def read_address(body: bytes) -> LinkAddress:
-    """Parses an address message."""
+    """Parses the body of an rtnetlink address message into a `LinkAddress`."""
     _family, prefix_length, _flags, _scope, index = _IFADDR.unpack_from(body)
     attributes = parse_attributes(body, _IFADDR.size)
     return LinkAddress(index, attributes.get(IFA_LOCAL, attributes.get(IFA_ADDRESS, b"")), prefix_length)
@@ -315,7 +329,10 @@ def list_routes(family: Family = IPV4) -> Request:
 
 
 def outgoing_link(link: NetlinkSocket, address: bytes) -> int:
-    """Returns the index of the link that packets to an address take, like ``ip route get``. 0 if there is no route."""
+    """Returns the index of the interface through which packets to an address leave, or 0 if there is no route.
+
+    This is the lookup that ``ip route get`` performs.
+    """
     family = family_of(address)
     body = _ROUTE.pack(family.number, family.bits, 0, 0, 0, 0, 0, 0, 0) + attribute(RTA_DST, address)
     try:
@@ -326,9 +343,10 @@ def outgoing_link(link: NetlinkSocket, address: bytes) -> int:
 
 
 def read_destination(body: bytes) -> tuple[bytes, int] | None:
-    """Returns the address and prefix length of any route, not only orch's.
+    """Parses an rtnetlink route message, and returns the route's destination as (address, prefix length).
 
-    Returns None for default and cached routes.
+    Unlike `read_route`, this also accepts routes that orch did not create. Returns None for default routes, cached
+    routes and routes of other address families.
     """
     family, prefix_length, *_, flags = _ROUTE.unpack_from(body)
     if family not in (IPV4.number, IPV6.number):

@@ -33,7 +33,11 @@ _U32, _U16 = struct.Struct("=I"), struct.Struct("=H")
 
 @dataclass(frozen=True, slots=True)
 class Sublink:
-    """A child of the link with index ``parent``, in the namespace ``netns_fd``. Only macvlan uses ``mac``."""
+    """The settings for a macvlan or ipvlan link, as ``kind`` says.
+
+    The link is a child of the interface with index ``parent``, and is created in the namespace ``netns_fd``. Only
+    macvlan uses ``mac``.
+    """
 
     kind: str
     mode: str
@@ -46,7 +50,7 @@ class Sublink:
 
 
 def create(sublink: Sublink) -> Request:
-    """Builds a request for a macvlan or ipvlan link, which is initially down."""
+    """Builds a request that creates a macvlan or ipvlan link. The new link is down."""
     if sublink.kind == "macvlan":
         mode = attribute(_MODE, _U32.pack(MACVLAN_MODES[sublink.mode]))
         address = attribute(rt.IFLA_ADDRESS, sublink.mac)
@@ -66,7 +70,10 @@ def create(sublink: Sublink) -> Request:
 
 
 def create_vlan(name: str, parent: int, vlan: int, alias: str) -> list[Request]:
-    """Builds the requests for a VLAN interface that is up. The alias marks its owner and needs a second request."""
+    """Builds the requests that create a VLAN interface on the link ``parent``, bring it up and set its alias.
+
+    The alias marks who owns the interface. The kernel needs a second request to set it.
+    """
     body = (
         _IFINFO.pack(rt.AF_UNSPEC, 0, 0, rt.IFF_UP, rt.IFF_UP)
         + text(rt.IFLA_IFNAME, name)
@@ -85,15 +92,18 @@ def create_vlan(name: str, parent: int, vlan: int, alias: str) -> list[Request]:
 
 
 def has_master(body: bytes) -> bool:
-    """Returns whether a link message describes a member of a bridge or bond, which cannot be a parent."""
+    """Returns whether a netlink link message describes a member of a bridge or bond.
+
+    Such an interface cannot be the parent of a macvlan or ipvlan link.
+    """
     return _IFLA_MASTER in parse_attributes(body, _IFINFO.size)
 
 
 def supports_link_type(link: NetlinkSocket, kind: str) -> bool:
-    """Returns whether the kernel supports a link type, loading its module if necessary.
+    """Returns whether the kernel supports a link type such as "macvlan", loading its module if necessary.
 
-    The type must require a parent. The probe omits the parent, so a kernel with support returns EINVAL and creates
-    nothing.
+    This works only for types that require a parent link. The probe asks to create a link without a parent, so a kernel
+    that supports the type returns EINVAL and creates nothing.
     """
     query = _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0) + nested(rt.IFLA_LINKINFO, text(rt.IFLA_INFO_KIND, kind))
     try:

@@ -25,7 +25,7 @@ _TTL = 64
 
 
 def overhead_bytes(underlay: Family) -> int:
-    """Returns the encapsulation overhead: the IP, UDP, VXLAN and inner Ethernet headers (RFC 7348)."""
+    """Returns the bytes that VXLAN adds to a packet: the IP, UDP, VXLAN and inner Ethernet headers (RFC 7348)."""
     return underlay.header_bytes + 8 + 8 + 14
 
 
@@ -39,7 +39,10 @@ class Vxlan:
 
 
 def create(name: str, vxlan: Vxlan, mac: bytes, mtu: int, netns_fd: int) -> Request:
-    """Builds a request for a device in another namespace. Its UDP socket stays in the netlink socket's namespace."""
+    """Builds a request that creates a VXLAN device in the namespace ``netns_fd``.
+
+    The device's UDP socket stays in the namespace of the netlink socket that sends the request.
+    """
     data = nested(
         rt.IFLA_INFO_DATA,
         attribute(_IFLA_VXLAN_ID, _U32.pack(vxlan.vni)),
@@ -100,7 +103,10 @@ def list_forwarding() -> Request:
 
 
 def read_forwarding(body: bytes) -> Forwarding | None:
-    """Parses a forwarding entry. Returns None if it has no remote node, like bridge and multicast entries."""
+    """Parses a netlink message with a VXLAN forwarding (FDB) entry.
+
+    Returns None if the entry has no remote node, as is the case for bridge and multicast entries.
+    """
     _family, link, _state, _flags, _kind = _NEIGHBOUR.unpack_from(body)
     attributes = parse(body, _NEIGHBOUR.size)
     node = attributes.get(rt.NDA_DST, b"")

@@ -54,7 +54,10 @@ class WireGuardPeer:
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """A device's public key, UDP port and peers. ``silent`` holds the peers that have never replied."""
+    """The state of a WireGuard device: its public key, UDP port and peers.
+
+    ``silent`` has the peers that were sent packets but have never replied.
+    """
 
     key: bytes
     port: int
@@ -63,7 +66,7 @@ class Device:
 
 
 def overhead_bytes(underlay: Family) -> int:
-    """Returns the encapsulation overhead: the IP, UDP and WireGuard headers and the authentication tag."""
+    """Returns the bytes that WireGuard adds to a packet: IP, UDP and WireGuard headers, and the authentication tag."""
     return underlay.header_bytes + 8 + 32
 
 
@@ -83,7 +86,10 @@ def find_family() -> int:
 
 
 def create(name: str, netns_fd: int) -> Request:
-    """Builds a request for a device in another namespace. Its UDP socket stays in the netlink socket's namespace."""
+    """Builds a request that creates a WireGuard device in the namespace ``netns_fd``.
+
+    The device's UDP socket stays in the namespace of the netlink socket that sends the request.
+    """
     body = (
         _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0)
         + text(rt.IFLA_IFNAME, name)
@@ -99,14 +105,18 @@ def set_private_key(family: int, name: str, key: bytes) -> Request:
 
 
 def set_port(family: int, name: str, port: int) -> Request:
-    """Builds a request that sets a device's UDP port."""
+    """Builds a request that sets the UDP port on which a WireGuard device listens."""
     return _set(family, name, f"set the port of {name} to {port}/udp", attribute(_LISTEN_PORT, _U16.pack(port)))
 
 
 def change_peers(
     family: int, name: str, port: int, added: Collection[WireGuardPeer], removed: Collection[WireGuardPeer]
 ) -> list[Request]:
-    """Builds the requests that add and remove peers listening on ``port``, one per peer to limit message size."""
+    """Builds the requests that remove some peers from a WireGuard device, and then add others.
+
+    ``port`` is the UDP port on which the added peers listen. Each peer gets its own request, to limit the size of the
+    messages.
+    """
     removals = [
         nested(0, attribute(_PEER_KEY, peer.key), attribute(_PEER_FLAGS, _U32.pack(_REMOVE_ME))) for peer in removed
     ]
@@ -145,11 +155,14 @@ def _peer(peer: WireGuardPeer, port: int) -> bytes:
 
 
 def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
-    """Reads a device's state. The kernel splits a long peer list across several messages."""
+    """Reads a WireGuard device's public key, port and peers from the kernel.
+
+    The kernel splits a long list of peers across several messages, which are merged here.
+    """
     query = Request(f"read device {name}", family, 0, _GENERIC_HEADER.pack(_GET_DEVICE, 1) + text(_IFNAME, name))
     key = b""
     port = 0
-    addresses: dict[bytes, bytes] = {}  # by public key
+    addresses: dict[bytes, bytes] = {}  # each peer's address, by public key
     silent: set[bytes] = set()
     for body in link.dump(query):
         attributes = parse_attributes(body, _GENERIC_HEADER.size)

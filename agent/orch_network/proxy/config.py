@@ -1,7 +1,7 @@
-"""The proxy's port list, a file that the network process writes and the proxy reads.
+"""The configuration of the port proxy: a file with a list of ports, which the network process writes.
 
-A port needs the proxy if its service uses the PROXY protocol, or for an address family that its network lacks. The
-kernel cannot translate between families.
+A published port needs the proxy if its service uses the PROXY protocol. It also needs the proxy for clients of an
+address family that its network lacks, because the kernel cannot translate between IPv4 and IPv6.
 """
 
 # pathlib is avoided to save memory.
@@ -30,7 +30,11 @@ FILE_NAME = "ports.json"
 
 
 class ProxiedPort(Value, frozen=True):
-    """A proxied port, its header version (0 for none), and the router that receives its connections."""
+    """A published port on which the port proxy listens.
+
+    ``version`` is the version of the PROXY protocol header, or 0 for no header. ``router`` is the address of the
+    network's router, to which the proxy relays the connections.
+    """
 
     host_ip: Text
     published: PortNumber
@@ -39,7 +43,7 @@ class ProxiedPort(Value, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name of the listening socket in the keeper's store."""
+        """The name under which the container shim (keeper) keeps this port's listening socket across restarts."""
         return f"listen+{self.host_ip or 'any'}+{self.published}"
 
 
@@ -48,7 +52,7 @@ class _PortList(Value, frozen=True):
 
 
 def read_ports(directory: str) -> tuple[ProxiedPort, ...]:
-    """Returns the configured ports. A missing file counts as empty.
+    """Reads the list of ports to proxy from the port proxy's directory. A missing file counts as an empty list.
 
     Raises:
         InvalidRequest: The file is malformed.
@@ -68,11 +72,13 @@ def read_ports(directory: str) -> tuple[ProxiedPort, ...]:
 
 
 def proxy_addresses(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
-    """Returns the host addresses on which the proxy listens for a port. An empty string means all addresses.
+    """Returns the host addresses on which the port proxy must listen for a published port.
+
+    The result is empty if the port does not need the proxy. An empty string in the result means all addresses.
 
     Args:
         port: The published port.
-        families: The address families of its network.
+        families: The address families of the port's network.
     """
     if port.proxy_protocol:
         return (port.host_ip,)
@@ -85,12 +91,12 @@ def proxy_addresses(port: PublishedPort, families: Collection[Family]) -> tuple[
 
 
 def is_fully_proxied(port: PublishedPort, families: Collection[Family]) -> bool:
-    """Returns whether the proxy handles all addresses of a port, so that it needs no NAT rule."""
+    """Returns whether the port proxy handles a published port on all its addresses, so that it needs no NAT rule."""
     return port.host_ip in proxy_addresses(port, families)
 
 
 class ProxyConfigWriter:
-    """The writer of the proxy's port list. It also tells the keeper whether to run the proxy."""
+    """Writes the port proxy's list of ports, and tells the container shim (keeper) whether to run the proxy."""
 
     def __init__(self, directory: str, keeper: FdStore) -> None:
         self._directory = directory
@@ -98,7 +104,10 @@ class ProxyConfigWriter:
         self._written: tuple[ProxiedPort, ...] | None = None
 
     def set_ports(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Replaces the port list with those of the given ports that need the proxy."""
+        """Writes the published ports that need the port proxy to its configuration file, if the list has changed.
+
+        The container shim is told to run the proxy only while the list is not empty.
+        """
         desired = tuple(
             ProxiedPort(host_ip, port.published, port.proxy_protocol, _router_address(routers[port.network_id]))
             for port in sorted(ports, key=lambda port: port.key)
@@ -106,7 +115,7 @@ class ProxyConfigWriter:
         )
         if desired == self._written:
             return
-        # The directory may hold a list that a previous network process has written.
+        # The directory may contain a list that a previous network process has written.
         is_proxy_in_use = desired or self._written or os.path.exists(self._directory)
         if not is_proxy_in_use:
             return

@@ -16,7 +16,7 @@ Address = tuple[str, int]
 
 
 def header(version: int, client: Address, server: Address) -> bytes:
-    """Returns the header to send at the start of a connection.
+    """Returns the PROXY protocol header to send to the server at the start of a connection.
 
     Args:
         version: 1 for text, 2 for binary, or 0 for no header.
@@ -38,5 +38,5 @@ def header(version: int, client: Address, server: Address) -> bytes:
 
 
 def _plain_host(host: str) -> str:
-    """Removes a zone ID, and the prefix with which a dual-stack socket reports IPv4 addresses."""
+    """Returns an IP address without its zone ID, and without the ``::ffff:`` prefix of an IPv4-mapped address."""
     return host.removeprefix(_MAPPED).partition("%")[0]

@@ -1,8 +1,8 @@
-"""The proxy process: ``python -m orch_network.proxy.main DIRECTORY``.
+"""The entry point of the port proxy: ``python -m orch_network.proxy.main DIRECTORY``.
 
-The keeper runs it in the host namespace and holds its listening sockets, so a crash drops established connections but
-refuses no new ones. It exits when it has no ports and no connections left. SIGUSR1 causes a hot restart: a new process
-takes over without closing established connections.
+The container shim (keeper) runs the proxy in the host namespace, and keeps copies of its listening sockets. So a crash
+drops established connections, but new connections are not refused. The proxy exits when it has no ports and no
+connections left. SIGUSR1 causes a hot restart: a new process takes over without closing established connections.
 """
 
 # pathlib is avoided to save memory.
@@ -36,7 +36,7 @@ from orch_network.version import PROXY_VERSION_FILE, installed_version
 
 #: The maximum number of concurrent connections. Additional clients wait in the listen backlog.
 MAX_CONNECTIONS: Final = 16_384
-#: Two sockets, and two pipes when both receivers are slow.
+#: The most descriptors that a connection needs: two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6
 _RESERVED_FDS: Final = 256
 _ACCEPTS_PER_ITERATION: Final = 64
@@ -53,7 +53,7 @@ class Listener:
 
 
 class Proxy:
-    """A server that accepts connections on the configured ports and relays them."""
+    """The port proxy's server, which accepts connections on the configured ports and relays them to the routers."""
 
     def __init__(self, directory: str, keeper: FdStore, loop: Loop) -> None:
         self._directory = directory
@@ -71,7 +71,10 @@ class Proxy:
 
     # ---- ports -----------------------------------------------------------------------------------------------------
     def adopt(self, inherited_fds: dict[str, int]) -> None:
-        """Adopts the listening sockets of the previous process."""
+        """Takes over the listening sockets of the previous proxy process, and opens any ports that are still missing.
+
+        ``inherited_fds`` maps socket names to descriptors. Sockets of ports that are no longer configured are closed.
+        """
         desired = self._desired_ports()
         for name, fd in inherited_fds.items():
             sock = socket.socket(fileno=fd)
@@ -92,7 +95,8 @@ class Proxy:
     def update(self) -> None:
         """Reloads the port list and opens or closes listeners to match."""
         if self._is_draining:
-            if not os.path.exists(f"{self._directory}/{FILE_NAME}"):  # the node has left its cluster
+            # the file is gone once the node leaves its cluster
+            if not os.path.exists(f"{self._directory}/{FILE_NAME}"):
                 self._loop.stop()
             return
         desired = self._desired_ports()
@@ -113,7 +117,11 @@ class Proxy:
         self._exit_if_idle()
 
     def hot_restart(self) -> None:
-        """Exits so that the keeper starts a successor, while a child process drains the established connections."""
+        """Restarts the proxy without dropping established connections.
+
+        This process exits, so that the container shim starts a new proxy. A forked child keeps relaying the established
+        connections until they close or the drain timeout expires.
+        """
         if not self._connections:
             os._exit(0)
         is_parent = os.fork() != 0
@@ -184,7 +192,7 @@ class Proxy:
             self._connections.add(connection)
 
     def _pause(self) -> None:
-        """Stops accepting until a connection closes."""
+        """Stops accepting connections on all ports until a connection closes, because the proxy is at its limit."""
         self._is_full = True
         for listener in self._listeners.values():
             self._loop.forget(listener.socket.fileno())
@@ -205,7 +213,10 @@ class Proxy:
 
 
 def listening_socket(host_ip: str, port: int) -> socket.socket:
-    """Listens on an address, or on all IPv4 and IPv6 addresses if ``host_ip`` is empty."""
+    """Returns a TCP socket that listens on a port of ``host_ip``.
+
+    If ``host_ip`` is empty, the socket listens on all IPv4 and IPv6 addresses.
+    """
     if host_ip:
         family = socket.AF_INET6 if ":" in host_ip else socket.AF_INET
         return socket.create_server((host_ip, port), family=family, backlog=_BACKLOG)
@@ -218,7 +229,7 @@ def listening_socket(host_ip: str, port: int) -> socket.socket:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the process and returns its exit code."""
+    """Runs the port proxy, and returns its exit code. The only argument is the directory with its list of ports."""
     (directory,) = sys.argv[1:] if arguments is None else arguments
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -234,7 +245,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         proxy.hot_restart()
 
     loop.watch(restart_request, hot_restart)
-    # If this fails, the proxy merely counts as outdated.
+    # If the version file cannot be written, the agent merely treats this proxy as outdated.
     with contextlib.suppress(OSError), open(f"{directory}/{PROXY_VERSION_FILE}", "w", encoding="ascii") as file:
         json.dump(installed_version(), file)
     changes = watch_directory(directory)

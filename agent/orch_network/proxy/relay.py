@@ -1,7 +1,7 @@
-"""Relays a connection with splice(2), so that its data is never copied into this process.
+"""Relays a TCP connection with splice(2), so that its data is never copied into this process.
 
-In each direction, data moves from one socket through a pipe to the other. A flow holds a pipe only while the receiver
-is slower than the sender, so an idle connection uses just two sockets.
+In each direction, data moves from one socket through a pipe to the other socket. A direction keeps its pipe only while
+the receiver is slower than the sender, so an idle connection uses just two sockets.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from typing import Final
 
 from orch_kernel.loop import Loop
 
-#: The pipe capacity, and the most that one call moves. Every packet takes at least one page of it.
+#: The capacity of a pipe, and the most that one splice call moves. Every packet takes at least one page of the pipe.
 PIPE_BYTES: Final = 1 << 20
 SPARE_PIPES: Final = 64
 #: The maximum number of transfers in one flow before other flows are served.
 ROUNDS: Final = 8
-#: Each attempt is balanced again, so that one dead task does not fail the connection.
+#: How many times the proxy tries to connect to a backend. The router balances each attempt anew, so that one dead task
+#: does not fail the connection.
 CONNECT_ATTEMPTS: Final = 4
-#: Gives up on an unresponsive address after 15 s.
+#: The number of SYN retransmissions, with which an attempt to reach an unresponsive address fails after 15 s.
 SYN_RETRIES: Final = 3
 _F_SETPIPE_SZ: Final = 1031
 _FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
@@ -34,13 +35,13 @@ _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Pipes:
-    """A pool of empty pipes."""
+    """A pool of empty pipes, which the port proxy's connections reuse for splice(2)."""
 
     def __init__(self) -> None:
         self._spare: list[tuple[int, int]] = []
 
     def take(self) -> tuple[int, int]:
-        """Returns an empty pipe as (read end, write end)."""
+        """Takes an empty pipe from the pool, or creates a pipe if there is none. Returns (read end, write end)."""
         if self._spare:
             return self._spare.pop()
         pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -51,7 +52,7 @@ class Pipes:
         return pipe
 
     def put(self, pipe: tuple[int, int]) -> None:
-        """Puts an empty pipe back into the pool."""
+        """Puts an empty pipe back into the pool, or closes it if the pool is full."""
         if len(self._spare) < SPARE_PIPES:
             self._spare.append(pipe)
         else:
@@ -59,13 +60,13 @@ class Pipes:
 
     @staticmethod
     def discard(pipe: tuple[int, int]) -> None:
-        """Closes a pipe that may still contain data."""
+        """Closes both ends of a pipe instead of reusing it, as is necessary if the pipe may still contain data."""
         os.close(pipe[0])
         os.close(pipe[1])
 
 
 class Flow:
-    """One direction of a connection."""
+    """One direction of a proxied TCP connection, which splices data from a source socket to a target socket."""
 
     __slots__ = ("_at_eof", "_pending", "_pipe", "_pipes", "_source", "_target", "is_done")
 
@@ -79,7 +80,11 @@ class Flow:
         self.is_done = False
 
     def move(self) -> bool:
-        """Transfers the available data. Returns True if there may be more, and raises OSError if a socket fails."""
+        """Relays the available data from the source socket to the target socket, for a limited number of rounds.
+
+        Returns True if more data may be waiting, in which case the caller must call again. Raises OSError if a socket
+        fails.
+        """
         for _ in range(ROUNDS):
             if not self._pending and not self._fill():
                 return False
@@ -88,7 +93,12 @@ class Flow:
         return True
 
     def _fill(self) -> bool:
-        """Fills the pipe. Returns False if no data is available or the stream has ended."""
+        """Splices data from the source socket into a pipe.
+
+        Returns False if no data is available or the stream has ended.
+
+        At the end of the stream, the target socket is shut down for writing.
+        """
         if self.is_done:
             return False
         if self._at_eof:
@@ -109,7 +119,10 @@ class Flow:
         return True
 
     def _drain(self) -> bool:
-        """Drains the pipe. Returns False if the receiver would block."""
+        """Splices the pipe's data into the target socket.
+
+        Returns False if the socket would block before the pipe is empty.
+        """
         assert self._pipe is not None
         try:
             while self._pending:
@@ -125,14 +138,14 @@ class Flow:
         self._pipe = None
 
     def close(self) -> None:
-        """Discards any buffered data."""
+        """Closes this direction's pipe, if it has one, and discards the data in it. The sockets stay open."""
         if self._pipe is not None:
             self._pipes.discard(self._pipe)
             self._pipe = None
 
 
 class ProxiedConnection:
-    """A client connection and its connection to the backend.
+    """Relays one client connection: connects to the backend, sends the header, and then copies data in both directions.
 
     Args:
         client: The client's non-blocking socket.

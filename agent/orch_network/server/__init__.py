@@ -1,1 +1,1 @@
-"""The control socket of the network process, and the desired state behind it."""
+"""Serves the control socket of the network process, stores the desired state, and reconciles the kernel with it."""

@@ -1,7 +1,7 @@
-"""The subnets of all networks in the cluster.
+"""Keeps the subnets of all networks in the cluster, so that routers can block traffic to other networks.
 
-Every router has an unreachable route for each of them. Without it, a packet for another network would follow the
-default route and reach whatever has that address in the LAN.
+Every router has an unreachable route for each of these subnets. Without that route, a packet for another network would
+follow the default route, and reach whichever machine has that address in the LAN.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class _Stored(Value, frozen=True):
 
 
 class ClusterSubnets:
-    """The cluster's subnets, persisted across restarts and applied to every router."""
+    """The subnets of all networks in the cluster, which are stored across restarts and blocked in every router."""
 
     def __init__(self, store: DesiredStateStore, routers: Mapping[str, Router]) -> None:
         self._store = store
@@ -36,7 +36,10 @@ class ClusterSubnets:
         self.subnets: frozenset[Subnet] = next(store.load(_KIND, _read_stored), frozenset())
 
     def replace(self, texts: SubnetTexts) -> None:
-        """Replaces the subnets."""
+        """Stores a new list of the cluster's subnets, and updates the unreachable routes for them in every router.
+
+        Invalid subnets are skipped.
+        """
         subnets = _parse(texts)
         if subnets != self.subnets:
             self._store.save(_KIND, _KEY, _Stored(texts))

@@ -15,11 +15,11 @@ from orch_network.server.operations import OPERATIONS, Result
 
 
 class ControlServer(PacketServer):
-    """The server of the control socket."""
+    """The server of the network process's control socket, which parses each request and performs its operation."""
 
     max_message_bytes = limits.MAX_MESSAGE_BYTES
     max_connections = limits.MAX_CLIENTS
-    max_unsent = 0  # every operation is idempotent, so a client that is disconnected can retry
+    max_unsent = 0  # a client that does not read is disconnected, and can retry as all operations are idempotent
 
     def __init__(self, listener: socket.socket, controller: NetworkController) -> None:
         super().__init__(controller.loop, listener)
@@ -27,7 +27,7 @@ class ControlServer(PacketServer):
         self._counters = controller.counters
 
     def handle(self, request: Request) -> None:
-        """Performs a request and responds."""
+        """Performs the operation in a control socket request, and responds with its result or its error."""
         try:
             result = self._perform(request)
             request.respond(result.value)
@@ -51,7 +51,10 @@ class ControlServer(PacketServer):
         return operation.perform(self._controller) or Result({})
 
     def report(self, error: Exception) -> dict[str, object]:
-        """Describes an error, and counts it unless it is a bug."""
+        """Converts an exception to the ``error`` field of a response, which has a ``kind`` and a ``message``.
+
+        Expected errors are also counted here. Unexpected exceptions are bugs, which the event loop logs and counts.
+        """
         if isinstance(error, PacketError):
             error = InvalidRequest(str(error))
         if isinstance(error, (NetworkError, KernelError)):
@@ -61,9 +64,9 @@ class ControlServer(PacketServer):
         return {"kind": NetworkError.kind, "message": message}
 
     def on_too_many_connections(self) -> None:
-        """Counts the refusal."""
+        """Counts a control connection that was refused because too many clients are connected."""
         self._counters.failed("too_many_clients")
 
     def on_send_failed(self) -> None:
-        """Counts the loss."""
+        """Counts a response that was dropped because its client has disconnected or does not read."""
         self._counters.failed("client_lost")

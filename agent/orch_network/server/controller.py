@@ -68,7 +68,7 @@ KIND_NETWORK, KIND_TASK = "network", "task"
 
 
 class StoredNetwork(Struct, frozen=True):
-    """A network in the journal, with the index of its uplink."""
+    """A network as stored in the journal of desired state, with the index of its uplink's subnet."""
 
     network: Network
     uplink: Annotated[int, Meta(ge=0, lt=limits.MAX_NETWORKS)]
@@ -76,13 +76,13 @@ class StoredNetwork(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class NetworkPaths:
-    """The paths under the root directory."""
+    """The paths at which the network process mounts network namespaces, below its root directory."""
 
     root: str
 
     @property
     def namespaces(self) -> str:
-        """The directory of namespace mounts."""
+        """The directory in which the namespaces of routers, tasks and encryption are bind-mounted."""
         return f"{self.root}/netns"
 
     @property
@@ -91,7 +91,7 @@ class NetworkPaths:
         return f"{self.namespaces}/encryption"
 
     def router(self, network_id: str) -> str:
-        """Returns the mount point of a network's router."""
+        """Returns the mount point of the namespace of a network's router."""
         return f"{self.namespaces}/net-{network_id}"
 
     def task(self, task_id: str) -> str:
@@ -100,7 +100,11 @@ class NetworkPaths:
 
 
 class NetworkController:
-    """The owner of the node's networks, tasks, services and published ports."""
+    """The central object of the network process, which owns the node's networks, tasks, services and published ports.
+
+    It creates and removes networks, and attaches and detaches tasks. Its members, such as ``services`` and
+    ``publisher``, manage the rest.
+    """
 
     def __init__(
         self,
@@ -140,7 +144,7 @@ class NetworkController:
             flush_flows=self.flows.schedule,
         )
         self.route_targets = RouteTargets(store, self.node, self.routers)
-        #: Set by the ``shutdown`` operation.
+        #: Whether the process removes all of orch's network configuration when it exits. Set by ``shutdown``.
         self.removes_all_on_exit = False
         self._pending_attaches: list[tuple[Task, FreshNamespace]] = []
         self._refill: Timer | None = None
@@ -148,7 +152,15 @@ class NetworkController:
 
     # ---- networks --------------------------------------------------------------------------------------------------
     def network_set(self, network: Network) -> None:
-        """Creates or updates a network. Its subnet, gateway, name and isolation are immutable."""
+        """Creates a network on this node, with its router and DNS zone, or updates an existing network.
+
+        Only the overlay settings, the MTU and the extra subnets can be updated.
+
+        Raises:
+            Conflict: Another setting differs from the existing network's, or the node lacks IPv6 or WireGuard that the
+                network needs.
+            NetworkLimitExceeded: The node has too many networks.
+        """
         current = self.routers.get(network.id)
         if current is not None:
             if current.network != network and not self._update_network(current, network):
@@ -183,7 +195,10 @@ class NetworkController:
         self.flows.schedule()
 
     def _update_network(self, router: Router, network: Network) -> bool:
-        """Applies new overlay settings and added subnets. Returns False if an immutable setting differs."""
+        """Applies new overlay settings, a new MTU and added subnets to an existing network.
+
+        Returns False, and changes nothing, if any other setting differs, because those settings are immutable.
+        """
         current = router.network
         with_old_settings = replace(
             network,
@@ -211,9 +226,10 @@ class NetworkController:
         return True
 
     def _release_vni(self, network: Network) -> None:
-        """Takes a network's VNI from any other network, because the kernel allows it only once per node.
+        """Frees this network's VNI on the node, by disconnecting any other network with the same VNI from the overlay.
 
-        The managers reuse the VNI of a removed network, which stays on this node until its last task has stopped.
+        The kernel allows each VNI only once per node. A clash happens because the managers reuse the VNI of a removed
+        network, while that network stays on this node until its last task has stopped.
         """
         if not network.vni:
             return
@@ -222,7 +238,10 @@ class NetworkController:
                 self._update_network(other, replace(other.network, vni=0, underlay=""))
 
     def desired_mtus(self, task: Task) -> dict[str, int]:
-        """Returns the MTU of each of a task's links by name. Links on direct networks keep their MTU."""
+        """Returns the MTU that each of a task's interfaces should have, by interface name.
+
+        Interfaces on direct (macvlan and ipvlan) networks are left out, because they keep their MTU.
+        """
         mtus = {}
         for interface, attachment in zip(self.plan(task), task.networks, strict=True):
             network = self.routers[attachment.network_id].network
@@ -231,7 +250,10 @@ class NetworkController:
         return mtus
 
     def create_router(self, network: Network, uplink: Uplink) -> Router:
-        """Returns an unopened router for a network."""
+        """Creates the `Router` object for a network, or a `DirectNetwork` for macvlan and ipvlan.
+
+        The router's namespace is not created or opened until the caller calls ``open``.
+        """
         path = self.paths.router(network.id)
         link_name = uplink_name(self.paths.root, network.id)
         if network.direct is not None:
@@ -243,15 +265,21 @@ class NetworkController:
         return router
 
     def repair_router(self, router: Router, *, tables: bool = True) -> list[tuple[str, str]]:
-        """Repairs a router, including its VXLAN device. Returns the repairs as (kind, detail)."""
+        """Restores a router and its VXLAN device to the desired state. Returns a (kind, detail) pair for each repair.
+
+        With ``tables=False``, the routes, neighbours and forwarding entries are skipped unless something else needed
+        repair.
+        """
         repairs: list[tuple[str, str]] = []
         router.block_subnets(self.cluster_subnets.subnets)
         vxlan_netlink = self._encryption_netlink(router)
         if router.needs_vxlan():
             self.node.create_vxlan(router, vxlan_netlink)
             repairs.append(("overlay-link", f"the VXLAN device of network {router.network.name} was missing"))
-        self.node.overlay_filter.put_network(router)  # the old device is gone, and a new one is still down
-        # New links inherit the strict reverse-path filter that is meant for the links of tasks.
+        # This is the safe moment to update the VXLAN filter: any old device is gone, and a new device is still down.
+        self.node.overlay_filter.put_network(router)
+        # Turn off reverse-path filtering on the uplink and the VXLAN device. New links inherit the strict filter that
+        # is meant for the links of tasks.
         with self.namespaces.inside(router.fd):
             for link_name in (limits.ROUTER_UPLINK, limits.OVERLAY_LINK):
                 name = f"ipv4/conf/{link_name}/rp_filter"
@@ -304,9 +332,13 @@ class NetworkController:
 
     # ---- tasks -----------------------------------------------------------------------------------------------------
     def attach(self, task: Task) -> str:
-        """Creates a task's namespace and links, and returns the namespace's path.
+        """Gives a task a network namespace that is connected to its networks, and returns the namespace's path.
 
         Repeating the call with the same values has no effect. The caller must call ``finish_attaches`` afterwards.
+
+        Raises:
+            Conflict: The task is already attached with other settings.
+            NetworkError: `check_task` rejects the task.
         """
         started = time.monotonic()
         current = self.tasks.get(task.task_id)
@@ -340,7 +372,10 @@ class NetworkController:
         return self.paths.task(task.task_id)
 
     def finish_attaches(self) -> None:
-        """Does the attach work that can wait until after the response. Early DNS queries queue in the sockets."""
+        """Completes recent attaches after their response was sent: starts serving DNS, and refills the namespace pool.
+
+        Deferring this work lets the task start sooner. DNS queries that arrive early wait in the sockets.
+        """
         while self._pending_attaches:
             task, fresh = self._pending_attaches.pop()
             fresh.release()
@@ -356,7 +391,10 @@ class NetworkController:
         netns.release(self.paths.task(task.task_id))
 
     def refill_pool(self) -> None:
-        """Refills the pool during a lull in attach requests, so that creating namespaces does not delay them."""
+        """Schedules a refill of the pool of task namespaces, for when attach requests have paused.
+
+        The refill is debounced, so that creating namespaces does not delay a burst of attaches.
+        """
         if self._refill is not None:
             self._refill.cancel()
         self._refill = self.loop.after(_REFILL_AFTER_S, self._refill_some)
@@ -366,7 +404,14 @@ class NetworkController:
         self.loop.when_idle(self.pool.refill_one)
 
     def check_task(self, task: Task) -> None:
-        """Raises a `NetworkError` unless the task's addresses can be attached."""
+        """Checks that a task can be attached to its networks with the addresses that it asks for.
+
+        Raises:
+            Conflict: Another task has one of the addresses.
+            InvalidRequest: An address is not a valid task address in its network.
+            NetworkLimitExceeded: The node has too many attached tasks.
+            UnknownObject: One of the networks is not on this node.
+        """
         if len(self.tasks) >= limits.MAX_TASKS:
             raise NetworkLimitExceeded(
                 f"this node has reached its limit of {limits.MAX_TASKS} attached tasks; detach some first"
@@ -397,17 +442,21 @@ class NetworkController:
         fresh.link.execute(configure_requests(plan, prelinked=fresh.router is not None))
         for attachment in task.networks:
             router = self.routers[attachment.network_id]
-            if router.supports_prelinking and router is not fresh.router:  # a veth pair that was created just now
+            if router.supports_prelinking and router is not fresh.router:  # its veth pair was created just now
                 router.activate_link(router.tasks[task.task_id].index)
 
     def enable_ipv6(self, plan: Sequence[InterfacePlan], namespace_fd: int) -> None:
-        """Enables IPv6 on the task's links that need it, if any."""
+        """Enters a task's namespace, and enables IPv6 on the interfaces that have an IPv6 address in ``plan``."""
         if IPV6 in families(plan):
             with self.namespaces.inside(namespace_fd):
                 enable_ipv6(plan)
 
     def plan(self, task: Task) -> list[InterfacePlan]:
-        """Returns a task's interfaces. If the default network lacks a family, another one gets its default route."""
+        """Returns the desired configuration of a task's interfaces, one for each of its networks.
+
+        The task's default network gets the default routes. If that network lacks IPv4 or IPv6, another network gets the
+        default route for that family, preferably a network that is not internal.
+        """
         routers = [self.routers[attachment.network_id] for attachment in task.networks]
         # The default network comes first, and internal ones last.
         order = sorted(routers, key=lambda router: (router.network.id != task.default_network, router.network.internal))
@@ -434,14 +483,20 @@ class NetworkController:
         self.loop.soon(lambda: self._store_sockets(task.task_id))
 
     def _store_sockets(self, task_id: str) -> None:
-        """Gives the keeper a task's DNS sockets, so that queries queue while this process restarts."""
+        """Passes a task's DNS sockets to the container shim (keeper), which keeps them open.
+
+        The task's queries then wait in the sockets while the network process restarts.
+        """
         sockets = self.resolver.sockets_of(task_id)
         if sockets is not None:
             self.keeper.put(f"dns-udp+{task_id}", [sockets.udp.fileno()])
             self.keeper.put(f"dns-tcp+{task_id}", [sockets.tcp.fileno()])
 
     def detach(self, task_id: str) -> None:
-        """Releases all references to a task's namespace. The kernel removes the links later, in batches."""
+        """Detaches a task from all its networks, stops its DNS service, and releases its network namespace.
+
+        The kernel removes the task's links later, in batches. Nothing happens if the task is not attached.
+        """
         started = time.monotonic()
         task = self.tasks.get(task_id)
         if task is None:
@@ -453,7 +508,7 @@ class NetworkController:
             try:
                 self.routers[attachment.network_id].detach(task_id)
             except KernelError as error:
-                failure = error  # the task is already forgotten, so a retry would release nothing
+                failure = error  # finish the cleanup first: the task is forgotten, so a retry would do nothing
         self.resolver.stop(task_id)
         self.keeper.drop(f"dns-udp+{task_id}")
         self.keeper.drop(f"dns-tcp+{task_id}")
@@ -483,7 +538,10 @@ def _interface_addresses(
 
 
 def adopt_sockets(inherited_fds: dict[str, int], task_id: str) -> ResolverSockets | None:
-    """Returns a task's DNS sockets from the descriptors that the keeper held, or None if either is missing."""
+    """Takes a task's DNS sockets out of the descriptors that the container shim kept open during a restart.
+
+    Returns None if the UDP or the TCP socket is missing, in which case the other socket is closed.
+    """
     udp = inherited_fds.pop(f"dns-udp+{task_id}", None)
     tcp = inherited_fds.pop(f"dns-tcp+{task_id}", None)
     if udp is not None and tcp is not None:

@@ -1,4 +1,4 @@
-"""Schedules the removal of conntrack entries that point to removed backends and tasks, or past a changed port."""
+"""Schedules the deletion of stale conntrack entries, after backends or tasks were removed or a port has changed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from orch_network.counters import Counters
 from orch_network.datapath.router import Router
 from orch_network.host.node import HostNetwork
 
-#: Changes are batched for this long. A scan takes milliseconds, because all namespaces share one conntrack table.
+#: The delay before a flush, which batches changes. A scan takes milliseconds, because all namespaces share one
+#: conntrack table.
 _DELAY_S = 0.1
 #: How long to wait for a removed backend's reply to a datagram, and how often to check.
 _REPLY_GRACE_S = 0.1
@@ -18,7 +19,10 @@ _RETRY_S = 0.005
 
 
 class FlowFlusher:
-    """A timer that flushes stale flows on the host and in all routers. ``routers`` is a live view by network ID."""
+    """Deletes stale conntrack entries on the host and in all routers, after a short delay that batches changes.
+
+    ``routers`` is a live view of the routers by network ID.
+    """
 
     def __init__(self, loop: Loop, routers: Mapping[str, Router], node: HostNetwork, counters: Counters) -> None:
         self._loop = loop
@@ -29,13 +33,13 @@ class FlowFlusher:
         self._grace_deadline = 0.0
 
     def schedule(self) -> None:
-        """Schedules a flush unless one is already pending."""
+        """Schedules a flush of stale conntrack entries after a short delay, unless a flush is already pending."""
         if self._timer is None:
             self._timer = self._loop.after(_DELAY_S, self._flush)
             self._grace_deadline = time.monotonic() + _DELAY_S + _REPLY_GRACE_S
 
     def flush_now(self) -> bool:
-        """Runs any pending flush immediately.
+        """Runs the pending flush of stale conntrack entries, if there is one, without waiting for its timer.
 
         Returns:
             True if the flush is complete, or False if a flow is kept a little longer because its reply is in flight.

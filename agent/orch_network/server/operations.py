@@ -30,7 +30,8 @@ from orch_network.server.reconcile import reconcile
 from orch_network.server.status import stats, status
 from orch_network.version import installed_version
 
-#: Read at startup, because an upgrade replaces the files while this process runs.
+#: The version of the running code. It is read at startup, because an upgrade replaces the files while this process
+#: runs.
 _RUNNING_VERSION: Final = installed_version()
 
 _TaskIds = Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_ENDPOINTS)]
@@ -39,17 +40,24 @@ _Targets = Annotated[tuple[RouteTarget, ...], Meta(max_length=limits.MAX_ROUTE_T
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of an operation. ``after_send`` runs after it is sent and before the next request is read."""
+    """The result of a control socket operation.
+
+    ``value`` has the fields of the response. ``after_send`` is deferred work, which runs after the response is sent and
+    before the next request is read.
+    """
 
     value: Mapping[str, object]
     after_send: Callable[[], None] | None = None
 
 
 class Operation(Value, frozen=True):
-    """A request without ``seq`` and ``op``."""
+    """The base class of control socket operations. A subclass's fields are the arguments of its request.
+
+    The envelope fields ``seq`` and ``op`` are not included.
+    """
 
     def perform(self, controller: NetworkController, /) -> Result | None:
-        """Performs the request. None stands for an empty result."""
+        """Performs the operation, and returns its result, or None if the response has no fields."""
         raise NotImplementedError
 
 
@@ -128,7 +136,10 @@ class _Detach(Operation, frozen=True):
 
 
 class _Fence(Operation, frozen=True):
-    """Sets the end of a task's lease, on the clock `boot_time_ms`. None lifts the fence."""
+    """The operation that installs or renews a task's fence, which blocks its outgoing traffic after ``until_ms``.
+
+    The deadline is on the clock of `boot_time_ms`. If it is None, the fence is removed.
+    """
 
     task_id: Id
     until_ms: Annotated[int, Meta(ge=0, lt=1 << 53)] | None
@@ -248,7 +259,7 @@ class _PeersSet(Operation, frozen=True):
             validation.check_peer(peer, f"peers_set: peers[{index}]")
         validation.check_addresses(self.removed or (), "peers_set: removed")
         controller.peers.change(self.peers, self.removed)
-        controller.flows.schedule()  # which deletes the entries of removed peers
+        controller.flows.schedule()  # the flush also deletes the routes to removed peers
 
 
 class _ForwardingSet(Operation, frozen=True):
@@ -259,7 +270,11 @@ class _ForwardingSet(Operation, frozen=True):
 
 
 class _Haproxy(Operation, frozen=True):
-    """Starts or stops HAProxy for the agent, which has no channel to the keeper."""
+    """The operation that starts or stops HAProxy through the container shim (keeper).
+
+    If ``run`` is set, the shim keeps HAProxy running. Otherwise the shim closes HAProxy's ports and does not restart
+    it. The agent sends this through the network process, because it has no channel of its own to the shim.
+    """
 
     run: bool
 

@@ -1,4 +1,7 @@
-"""Keeps the table of the other nodes, and applies its changes to the store, the routers, WireGuard and the filter."""
+"""Keeps the list of the cluster's other nodes (peers).
+
+Changes are saved to the store, and applied to the routers, to WireGuard and to the host's VXLAN filter.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,11 @@ _KIND: Final = "peer"
 
 
 class Peers:
-    """The other nodes. ``routers`` is a live view by network ID."""
+    """The addresses and WireGuard public keys of the cluster's other nodes.
+
+    Every change is stored, and applied to the routers, WireGuard and the host's VXLAN filter. ``routers`` is a live
+    view of the routers by network ID.
+    """
 
     def __init__(
         self,
@@ -32,16 +39,20 @@ class Peers:
         self._routers = routers
         self._encryption = encryption
         self._overlay_filter = overlay_filter
-        #: By address.
+        #: Each peer's WireGuard public key in hexadecimal, or "", by the peer's underlay address.
         self.keys: dict[str, str] = {}
         self.addresses: set[bytes] = set()
 
     def restore(self) -> None:
-        """Loads the peers at startup, before the routers."""
+        """Loads the stored list of other nodes at startup. Call it before the routers are restored."""
         self._apply({peer.node: peer.key for peer in self._store.load(_KIND, read_peer)}, ())
 
     def change(self, peers: Sequence[Peer], removed: Collection[str] | None) -> None:
-        """Adds or replaces some peers, and removes those in ``removed``, or all others if that is None."""
+        """Adds or updates other nodes in the list of peers, and removes the nodes whose addresses are in ``removed``.
+
+        If ``removed`` is None, all nodes that are not in ``peers`` are removed. The changes are stored, and applied to
+        the routers, WireGuard and the VXLAN filter.
+        """
         given = {peer.node: peer.key for peer in peers}
         if removed is None:
             removed = self.keys
@@ -60,7 +71,7 @@ class Peers:
         removed = {parse_address(node, "node") for node in gone} & self.addresses
         self.addresses |= added
         self.addresses -= removed
-        # Each must learn of the change, even if the kernel refuses another's part. The last step runs first.
+        # ExitStack runs every step even if the kernel rejects one of them. The steps run in reverse order.
         with ExitStack() as steps:
             steps.callback(self._encryption.change_peers, _with_keys(changed), _with_keys(old))
             for router in self._routers.values():

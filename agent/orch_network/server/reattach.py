@@ -20,9 +20,10 @@ from orch_network.server.controller import KIND_TASK, NetworkController
 
 
 def reattach(controller: NetworkController, task: Task) -> None:
-    """Changes the networks of an attached task. A link whose position changes is recreated with the same address.
+    """Connects an already attached task to new networks, and disconnects it from the networks that it no longer lists.
 
-    If this is interrupted, reconciliation restores the links from the last saved state.
+    If a network's position in the list changes, its link is recreated with the same address. If the operation is
+    interrupted, reconciliation restores the links from the last saved state.
     """
     old = controller.tasks.get(task.task_id)
     if old is None:
@@ -50,7 +51,8 @@ def reattach(controller: NetworkController, task: Task) -> None:
         if attachment not in kept and router.supports_prelinking:
             router.activate_link(router.tasks[task.task_id].index)
     if sockets := controller.resolver.sockets_of(task.task_id):
-        # The task now sees other zones. `stop` closes the sockets, so copies keep them open.
+        # Restart the task's DNS service, because it now sees other zones. `stop` closes the sockets, so duplicate them
+        # first.
         copies = ResolverSockets(sockets.udp.dup(), sockets.tcp.dup())
         controller.resolver.stop(task.task_id)
         controller.serve_dns(task, copies)

@@ -38,22 +38,29 @@ from orch_network.protocol import Network, Task
 from orch_network.server.controller import KIND_NETWORK, KIND_TASK, NetworkController, StoredNetwork, adopt_sockets
 from orch_network.validation import check_network, read_task
 
-#: Repairs as (kind, detail).
+#: A list of repairs, each a pair of its kind and a description.
 Repairs = list[tuple[str, str]]
-#: One step of a pass. Its object may have been removed by the time it runs.
+#: One step of a reconciliation pass. The router or task that it concerns may have been removed by the time it runs.
 Step = Callable[[], Repairs]
 
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    """A difference that was found and repaired."""
+    """One difference between the kernel and the desired state that reconciliation has corrected.
+
+    ``kind`` is a label for the counters, and ``detail`` a description for the log. The kind "failed" reports a step
+    that raised an error instead.
+    """
 
     kind: str
     detail: str
 
 
 def restore(controller: NetworkController, inherited_fds: dict[str, int]) -> None:
-    """Loads the desired state at startup and adopts namespaces and sockets. Call ``reconcile`` afterwards."""
+    """Loads the stored desired state at startup, and adopts the namespaces and DNS sockets of the previous process.
+
+    Call ``reconcile`` afterwards to bring the kernel up to date.
+    """
     controller.peers.restore()
     created = _restore_networks(controller)
     if controller.encryption.open():
@@ -107,7 +114,10 @@ def _restore_task(controller: NetworkController, task: Task, inherited_fds: dict
 
 
 def reconcile(controller: NetworkController) -> list[Repair]:
-    """Runs a complete pass. Failed repairs are counted and retried in the next pass."""
+    """Compares the kernel's whole network configuration with the desired state, corrects it, and returns the repairs.
+
+    A step that fails is counted, returned as a repair of the kind "failed", and retried in the next pass.
+    """
     started = time.monotonic()
     repairs = [repair for step in _steps(controller) for repair in _run(controller, step)]
     controller.counters.reconcile.add(time.monotonic() - started)
@@ -115,12 +125,18 @@ def reconcile(controller: NetworkController) -> list[Repair]:
 
 
 def repair_node_tables(controller: NetworkController) -> list[Repair]:
-    """Repairs only the node's nftables tables. This costs one request if only orch has changed the ruleset."""
+    """Repairs only the host's nftables tables, for example after a firewall reload, and returns the repairs.
+
+    If only orch has changed the ruleset, this costs a single netlink request.
+    """
     return _run(controller, controller.node.repair_table)
 
 
 class PeriodicReconciler:
-    """A reconciliation pass every 30 s. It runs one step per loop iteration to keep DNS and requests responsive."""
+    """Reconciles the kernel with the desired state every 30 s, and passes each repair to ``report``.
+
+    It runs one step per iteration of the event loop, so that DNS and control requests stay responsive.
+    """
 
     def __init__(self, controller: NetworkController, report: Callable[[Repair], None]) -> None:
         self._controller = controller
@@ -129,7 +145,7 @@ class PeriodicReconciler:
         self._spent_s = 0.0
 
     def start(self) -> None:
-        """Schedules the next pass."""
+        """Schedules the next reconciliation pass in 30 s. Each pass schedules its successor when it ends."""
         self._controller.loop.after(limits.RECONCILE_EVERY_S, self._start_pass)
 
     def _start_pass(self) -> None:
@@ -169,7 +185,11 @@ def _steps(controller: NetworkController) -> Iterator[Step]:
 
 
 def _router_steps(controller: NetworkController, router: Router) -> Iterator[Step]:
-    """Compares a router's large tables in many short steps, so that they are repaired at once only if necessary."""
+    """Yields the reconciliation steps for one router: many short comparisons, and then one repair.
+
+    The short steps compare the router's routes, neighbours and forwarding entries. The final step repairs the router,
+    and does the slow repair of these large tables only if they differed.
+    """
     check = router.check_tables()
     is_intact: bool | None = None  # unknown until the comparison has ended
 
@@ -178,10 +198,10 @@ def _router_steps(controller: NetworkController, router: Router) -> Iterator[Ste
         try:
             next(check)
         except StopIteration as end:
-            is_intact = bool(end.value)  # the value is None if the previous step has failed
+            is_intact = bool(end.value)  # the value is None if the previous step raised an error
         return []
 
-    # Each step runs right after it is yielded.
+    # Each step runs right after it is yielded, so this check is enough to skip a router that has been removed.
     while controller.routers.get(router.network.id) is router:
         if is_intact is not None:
             yield partial(controller.repair_router, router, tables=not is_intact)
@@ -202,13 +222,19 @@ def _run(controller: NetworkController, step: Step) -> list[Repair]:
 
 
 def _compact(controller: NetworkController) -> Repairs:
-    """Compacts the journal, which is periodic maintenance rather than a repair."""
+    """Compacts the journal of desired state as a step of reconciliation.
+
+    Always returns an empty list, because compaction is routine maintenance rather than a repair.
+    """
     controller.store.compact()
     return []
 
 
 def _repair_mounts(controller: NetworkController) -> Repairs:
-    """Releases orphaned namespaces, which a process leaves behind if it is killed during an operation."""
+    """Unmounts the namespaces that belong to no network or task, and returns a repair for each.
+
+    The network process leaves such namespaces behind if it is killed during an operation.
+    """
     known = {controller.paths.router(network_id) for network_id in controller.routers}
     known |= {controller.paths.task(task_id) for task_id in controller.tasks}
     known.add(controller.paths.encryption)
@@ -224,7 +250,7 @@ def _repair_mounts(controller: NetworkController) -> Repairs:
 def _repair_task(controller: NetworkController, task: Task) -> Repairs:
     repairs: Repairs = []
     if controller.tasks.get(task.task_id) is not task:
-        return repairs  # it was detached or changed during the pass
+        return repairs  # the task was detached or changed during the pass
     fd = _namespace_of(controller, task, repairs)
     _repair_sockets(controller, task, fd, repairs)
     entered = TaskNamespaceHandle(controller.namespaces, fd)
@@ -259,7 +285,11 @@ def _relink(router: Router, task: Task, plan: InterfacePlan, fd: int) -> None:
 
 
 def _namespace_of(controller: NetworkController, task: Task, repairs: Repairs) -> int:
-    """Opens a task's namespace through its mount or its sockets, or creates one. The caller owns the descriptor."""
+    """Returns a descriptor for a task's network namespace, which the caller must close.
+
+    If the mount is missing, the namespace is recovered through the task's DNS sockets and mounted again. If those are
+    missing too, a new namespace is created. Either repair is appended to ``repairs``.
+    """
     path = controller.paths.task(task.task_id)
     if controller.namespaces.is_namespace(path):
         return netns.open_namespace(path)
@@ -279,7 +309,10 @@ def _namespace_of(controller: NetworkController, task: Task, repairs: Repairs) -
 
 
 def _repair_sockets(controller: NetworkController, task: Task, fd: int, repairs: Repairs) -> None:
-    """Creates missing DNS sockets, for example after a restart without a keeper."""
+    """Recreates a task's DNS sockets and their redirect if they are missing, and appends the repair to ``repairs``.
+
+    This is necessary after a restart in which no container shim (keeper) kept the sockets open, for example.
+    """
     if controller.resolver.sockets_of(task.task_id) is not None:
         return
     with controller.namespaces.inside(fd):
@@ -294,7 +327,10 @@ def _repair_sockets(controller: NetworkController, task: Task, fd: int, repairs:
 
 
 def remove_everything(controller: NetworkController) -> None:
-    """Removes everything that the process created. If detaching a task fails, the error is raised at the end."""
+    """Tears down all of orch's networking on this node: tasks, routers, uplinks, firewall tables and the journal.
+
+    If detaching a task fails, the teardown continues, and the first error is raised at the end.
+    """
     first: KernelError | None = None
     for task_id in list(controller.tasks):
         try:

@@ -1,4 +1,4 @@
-"""Maps ports of the routers to the tasks that HAProxy uses.
+"""Lets HAProxy on the host reach tasks, by forwarding a separate port of a router to each task port that routes use.
 
 See "From the proxy to a task" in docs/reference/routes.md.
 """
@@ -34,7 +34,7 @@ class _Settings(Struct, frozen=True):
 
 
 class _Entry(Struct, frozen=True):
-    """A target, and the address and port of its router that lead to it."""
+    """A task port that HAProxy uses, with the router address and port to which HAProxy connects to reach it."""
 
     service_id: Id
     target: RouteTarget
@@ -47,24 +47,27 @@ class _Entry(Struct, frozen=True):
 
 
 class RouteTargets:
-    """The targets of all services.
+    """Assigns a port on a router to each task port that HAProxy must reach, and installs the forwarding for it.
 
-    Ports are unique on the node and are handed out in turn, so that a server which HAProxy still has leads nowhere
-    rather than to another task.
+    The ports are unique on the node and are allocated round-robin, so a released port is not reused soon. If HAProxy
+    still has an outdated server entry, its connections therefore fail instead of reaching a different task.
     """
 
     def __init__(self, store: DesiredStateStore, node: HostNetwork, routers: Mapping[str, Router]) -> None:
         self._store = store
         self._node = node
         self._routers = routers
-        #: By service ID, and then by task ID and port.
+        #: The entries, by service ID and then by (task ID, task port).
         self._entries: dict[str, dict[tuple[str, int], _Entry]] = {}
         self._used_ports: set[int] = set()
         self._last_port = _LAST_PORT
         self._user_id = 0
 
     def restore(self) -> None:
-        """Loads the targets at startup, after the routers. The next reconciliation applies them."""
+        """Loads the stored mappings from router ports to tasks at startup. Call it after the routers are restored.
+
+        The next reconciliation applies the mappings to the kernel.
+        """
         for settings in self._store.load(_SETTINGS, _read_settings):
             self._last_port = settings.last_port
             self._user_id = settings.user_id
@@ -78,10 +81,21 @@ class RouteTargets:
     def change(
         self, service_id: str, targets: Sequence[RouteTarget], removed: Sequence[RouteTarget] | None, user_id: int
     ) -> list[str]:
-        """Adds targets to a service, and removes those in ``removed``, or all others if that is None.
+        """Updates the task ports of one service that HAProxy can reach, and returns the address to connect to for each.
+
+        Args:
+            service_id: The service that the tasks belong to.
+            targets: The task ports to add or keep.
+            removed: The task ports to remove. None removes all that are not in ``targets``.
+            user_id: HAProxy's UID, the only user that may connect to the returned addresses.
 
         Returns:
-            The address and port of each of ``targets``, or "" if its task is unknown.
+            "ADDRESS:PORT" on a router for each of ``targets``, or "" if the target is new and its network is not on
+            this node.
+
+        Raises:
+            InvalidRequest: A target's address is outside its network.
+            NetworkLimitExceeded: The node would have too many targets.
         """
         known = self._entries.get(service_id, {})
         saved_settings = _Settings(self._last_port, self._user_id)
@@ -91,7 +105,7 @@ class RouteTargets:
         else:
             gone = {target.key for target in removed if target.key in known}.difference(given)
         if not given and len(gone) == len(known):
-            user_id = self._user_id  # without targets, HAProxy may not be running
+            user_id = self._user_id  # keep the stored UID, because HAProxy may not be running without targets
         new_count = sum(key not in known for key in given)
         if len(self._used_ports) - len(gone) + new_count > limits.MAX_ROUTE_TARGETS:
             raise NetworkLimitExceeded(f"routes can reach at most {limits.MAX_ROUTE_TARGETS} ports of tasks")
@@ -105,15 +119,19 @@ class RouteTargets:
         return [str(found[target.key] or "") for target in targets]
 
     def retain(self, service_ids: Collection[str]) -> None:
-        """Removes the targets of all services except the given ones."""
+        """Removes HAProxy's access to the tasks of all services except the given ones."""
         for service_id in self._entries.keys() - service_ids:
             self._set(service_id, dict.fromkeys(self._entries[service_id]))
 
     def _entry(self, service_id: str, target: RouteTarget, known: _Entry | None) -> _Entry | None:
-        """Returns a target's entry, with a new port unless the known one still works."""
+        """Returns the router address and port through which HAProxy reaches a target, allocating a port if necessary.
+
+        The existing entry ``known`` is reused if it is still valid. If the target's network is not on this node,
+        ``known`` is returned as it is, and may be None.
+        """
         router = self._routers.get(target.network_id)
         if router is None:
-            return known  # a request need not locate a target that is already known
+            return known  # a request may omit the network of a target that is already known
         if known is not None and self._state(known) is not None:
             return known
         state = router.state_for(parse_address(target.address, "address"))
@@ -125,7 +143,10 @@ class RouteTargets:
                 return _Entry(service_id, target, format_address(state.route_address), self._last_port)
 
     def _state(self, entry: _Entry) -> FamilyState | None:
-        """Returns the part of a router that serves an entry. Its network may have left the node since."""
+        """Returns the IPv4 or IPv6 state of the router that forwards an entry's port to its task.
+
+        Returns None if the entry is outdated, because its network has left this node or now has another uplink.
+        """
         router = self._routers.get(entry.target.network_id)
         if router is None:
             return None
@@ -143,7 +164,10 @@ class RouteTargets:
         return elements
 
     def _set(self, service_id: str, changes: Mapping[tuple[str, int], _Entry | None]) -> None:
-        """Stores and applies changed entries. None removes one."""
+        """Saves changes to a service's route targets, and updates the routers' nftables maps to match.
+
+        ``changes`` maps (task ID, port) to the new entry, or to None to remove the entry.
+        """
         known = self._entries.setdefault(service_id, {})
         before = [known[key] for key in changes if key in known]
         entries = [entry for entry in changes.values() if entry is not None]

@@ -22,7 +22,11 @@ _KIND: Final = "service"
 
 
 class _Stored(Struct, frozen=True, omit_defaults=True):
-    """A service in the journal. With ``removed``, it is a patch of the version ``base``."""
+    """A service's record in the journal of desired state.
+
+    If ``removed`` is None, the record has the whole service. Otherwise it is a patch for the service's version
+    ``base``, and ``removed`` has the IDs of the tasks that the patch removes.
+    """
 
     network_id: Id
     service: Service
@@ -31,13 +35,13 @@ class _Stored(Struct, frozen=True, omit_defaults=True):
 
 
 class Services:
-    """The services on the node's networks.
+    """Manages the services on the node's networks, and keeps the stored state, DNS zones and load balancers in step.
 
     Args:
         store: The desired state on disk.
         zones: A live view of the DNS zones by network ID.
         find_router: Returns a network's router, or raises UnknownObject.
-        flush_flows: Called after a change that may have removed backends.
+        flush_flows: Schedules a conntrack flush. Called after a change that may have removed backends.
     """
 
     def __init__(
@@ -54,7 +58,7 @@ class Services:
         self._flush_flows = flush_flows
 
     def load(self) -> dict[str, list[Service]]:
-        """Loads the services from disk into the zones at startup, and returns them by network ID."""
+        """Loads the services from disk into the DNS zones at startup, and returns them by network ID."""
         found: dict[str, dict[str, Service]] = {}
         for stored in self._store.load(_KIND, _read_stored):
             if stored.network_id not in self._zones:
@@ -63,7 +67,8 @@ class Services:
             current = known.get(stored.service.id)
             if stored.removed is None:
                 known[stored.service.id] = stored.service
-            elif current is not None and current.version == stored.base:  # otherwise a line was damaged
+            # Skip a patch that does not apply, which happens if an earlier line of the journal was damaged.
+            elif current is not None and current.version == stored.base:
                 known[current.id] = current.patched(stored.service, stored.removed)
         for network_id, known in found.items():
             for service in known.values():
@@ -84,18 +89,25 @@ class Services:
         kept: Collection[str] = (),
         base: int = 0,
     ) -> None:
-        """Adds or changes a service.
+        """Adds a service to a network or updates it, in the stored state, the DNS zone and the load balancer.
 
         Args:
-            network_id: Its network.
-            patch: Its settings, and the tasks that are new or have changed.
-            removed: The IDs of the tasks to remove. None means all others, except for those in ``kept``.
-            kept: See ``removed``.
-            base: The version that the service must have, or 0 for any.
+            network_id: The ID of the service's network.
+            patch: The service's settings, and the tasks that are new or have changed.
+            removed: The IDs of the tasks to remove. None removes all tasks that are neither in ``patch`` nor in
+                ``kept``.
+            kept: The IDs of the unchanged tasks to keep if ``removed`` is None.
+            base: The version that the service must currently have, or 0 for any.
+
+        Raises:
+            Conflict: The service does not have the version ``base``, so the client must send the whole service.
+            InvalidRequest: An address is outside the network.
+            NetworkLimitExceeded: The network has too many services, or the service has too many tasks.
+            UnknownObject: The network is not on this node.
         """
         router = self._router(network_id)
         current = router.services.get(patch.id)
-        # The patch's own version means that it is being repeated.
+        # If the service already has the patch's version, the request is a retry.
         is_applicable = current is not None and current.version in (base, patch.version)
         if base and not is_applicable:
             raise Conflict(f"service {patch.name} is not in the state that the change applies to; send all of it")
@@ -110,12 +122,13 @@ class Services:
             if removed is None:
                 removed = current.task_ids.difference(kept)
             service = current.patched(patch, removed)
-        # A task has a remote for each address family.
+        # A dual-stack task appears twice in `remotes`, once for each address family.
         if max(len(service.endpoints), len(service.starting), len(service.remotes) // 2) > limits.MAX_ENDPOINTS:
             raise NetworkLimitExceeded(f"service {patch.name} has reached its limit of {limits.MAX_ENDPOINTS} tasks")
         service_ids = {router.vip_owner(vip) for vip in _vips(patch)}
         for service_id in filter(None, service_ids - {patch.id}):
-            # The managers have reassigned the VIP, and the other service's change has not arrived yet.
+            # The managers have reassigned the VIP, but the change of its previous service has not arrived yet. Take the
+            # VIP away from that service.
             outdated = replace(router.services[service_id], vip="", vip6="", version=0)
             self.put(network_id, outdated)
         key = f"{network_id}+{patch.id}"
@@ -131,7 +144,7 @@ class Services:
         self._flush_flows()
 
     def remove(self, network_id: str, service_id: str) -> None:
-        """Removes a service if it exists."""
+        """Removes a service from a network's DNS zone and load balancer, and from the stored state, if it exists."""
         router = self._router(network_id)
         self._store.remove(_KIND, f"{network_id}+{service_id}")
         self._zones[network_id].remove(service_id)
@@ -151,7 +164,7 @@ def _read_stored(value: object) -> _Stored:
 
 
 def _check(router: Router, service: Service) -> None:
-    """Rejects addresses outside the network."""
+    """Raises InvalidRequest if a service's VIP, or the address of any of its tasks, is outside the network."""
     texts = {text for task in (*service.endpoints, *service.starting) for text in (task.address, task.address6)}
     for text in texts.union(_vips(service), (remote.address for remote in service.remotes)):
         if text and router.state_for(parse_address(text, "address")) is None:

@@ -13,10 +13,11 @@ from orch_network.server.controller import NetworkController
 
 
 def status(controller: NetworkController) -> dict[str, object]:
-    """Returns the desired and actual object counts, the networks and any problems, without changing anything.
+    """Builds the response to the ``status`` operation, without changing anything.
 
-    ``notes`` maps a subject to (summary, detail) pairs for users. ``silent_nodes`` lists unresponsive WireGuard
-    peers.
+    It has the desired and the actual numbers of objects, a summary of each network, the attached tasks and the
+    counters. ``notes`` maps a subject to warnings for users, as (summary, detail) pairs. ``silent_nodes`` lists the
+    WireGuard peers that have never replied.
     """
     notes = {"firewall": controller.node.firewall_warnings(), "network": _warnings(controller)}
     networks = {
@@ -69,7 +70,7 @@ def _warnings(controller: NetworkController) -> list[tuple[str, str]]:
 
 
 def stats(controller: NetworkController) -> dict[str, object]:
-    """Returns the counters since startup and the number of open DNS connections."""
+    """Builds the response to the ``stats`` operation: the counters since startup, and the open DNS TCP connections."""
     values: dict[str, object] = asdict(controller.counters)
     values["dns_tcp_connections"] = controller.resolver.tcp_connections.used
     return values

@@ -1,7 +1,8 @@
-"""Chooses the uplink of each network.
+"""Allocates each network's uplink, which is the subnet between the host and the network's router.
 
-HAProxy trusts a network by the addresses of its uplink. So a trusted network's uplink is reserved, whether or not the
-node has that network, until HAProxy has forgotten it.
+HAProxy recognises the tasks of a trusted network by the source addresses of that network's uplink. So that no other
+network gets these addresses, the uplink of a trusted network stays reserved until HAProxy no longer trusts it, whether
+or not the network exists on this node.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class _Reservation(Value, frozen=True):
 
 
 class UplinkAllocator:
-    """The reserved uplinks, persisted across restarts."""
+    """Allocates uplink subnets to networks, and stores the reservations of trusted networks across restarts."""
 
     def __init__(self, store: DesiredStateStore, routers: Mapping[str, Router]) -> None:
         self._store = store
@@ -37,19 +38,23 @@ class UplinkAllocator:
         self._reserved = {each.network_id: Uplink(each.index) for each in stored}
 
     def choose(self, network_id: str) -> Uplink:
-        """Returns the uplink that a network has or has reserved, or else a free one."""
+        """Returns the uplink subnet that a network already uses or has reserved, or else a free subnet."""
         taken = self._reserved | {key: router.uplink for key, router in self._routers.items()}
         return taken.get(network_id) or free_uplink({uplink.index for uplink in taken.values()})
 
     def reserve(self, network_id: str) -> list[str]:
-        """Reserves a network's uplink, and returns the addresses from which its tasks connect, except confined ones."""
+        """Reserves an uplink subnet for a network that HAProxy trusts, even if the network is not on this node yet.
+
+        Returns the IPv4 and IPv6 source addresses that the host sees when the network's tasks connect to it. Confined
+        tasks use other addresses.
+        """
         uplink = self.choose(network_id)
         self._store.save(_KIND, network_id, _Reservation(network_id, uplink.index))
         self._reserved[network_id] = uplink
         return [format_address(uplink.address(family, OUTBOUND_HOST)) for family in (IPV4, IPV6)]
 
     def retain(self, network_ids: Collection[str]) -> None:
-        """Ends the reservations of all other networks."""
+        """Releases the uplink reservations of all networks except the given ones."""
         for network_id in self._reserved.keys() - network_ids:
             self._store.remove(_KIND, network_id)
             del self._reserved[network_id]

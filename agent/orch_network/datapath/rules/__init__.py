@@ -1,10 +1,10 @@
 """The firewall rules of the node, of routers and of tasks, as pure functions that return text in nft's language.
 
-Rules rarely change. Whatever comes and goes, such as ports, backends and peers, is an element of a set or map.
+Rules rarely change. Everything that changes often, such as ports, backends and peers, is an element of a set or map.
 
-The text is run with root's rights, and nft would look up anything that resembles a host name. So these functions take
-only numbers and packed addresses, never a string from a request.
+The text is run as root, and nft would resolve anything that resembles a host name. To rule out injection, these
+functions take only numbers and packed addresses, never a string from a request.
 
-The syntax must work with every libnftables from 1.0.2, which Ubuntu 22.04 has. Use no anonymous sets, such as
-``{ tcp, udp }``: a repair copies only the named ones.
+The syntax must work with every libnftables from 1.0.2, which Ubuntu 22.04 has. Do not use anonymous sets, such as ``{
+tcp, udp }``, because a repair copies only named sets.
 """

@@ -1,4 +1,8 @@
-"""The node's table: published ports, masquerading, the isolation of networks and the operator's chain."""
+"""Generates the nftables table of the host's namespace.
+
+The table covers published ports, masquerading and the isolation of networks, and has a chain for the operator's own
+rules.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ _TO_OVERLAY_PORT = "meta l4proto . th dport @overlay_ports"
 
 
 def node_ruleset(family: Family, *, only_own_links: bool, spare: range = SPARE_PORTS) -> Ruleset:
-    """Returns the node's table for one family.
+    """Returns the chains, rules and sets of the host's nftables table for one address family.
 
     Args:
         family: The address family.
-        only_own_links: Whether to drop what the host would forward between links that are not orch's.
-        spare: The replacements for source ports that a task may not use.
+        only_own_links: Whether to drop the packets that the host would forward between links that are not orch's.
+        spare: The source ports that tasks get in place of ports from which they may not send.
     """
     forward = _forward(family)
     if only_own_links:
@@ -62,7 +66,8 @@ def node_ruleset(family: Family, *, only_own_links: bool, spare: range = SPARE_P
 
 def _sources(family: Family) -> list[Rule]:
     return [
-        # Another link may have addresses in the pool too, so the route decides.
+        # Another link may legitimately use addresses from the uplinks' pool, so drop only packets that fail the
+        # reverse-path check.
         Rule(
             "a packet that poses as a router's would join its connections",
             f"{_from_uplink_pool(family)} {NOT_FROM_ROUTERS} {FAILS_REVERSE_PATH} drop",
@@ -95,7 +100,7 @@ def _routes(family: Family) -> list[Rule]:
 def _input(family: Family) -> list[Rule]:
     from_stranger = _vxlan_from_stranger(family)
     rules = [
-        # Another program may use the same port with other VNIs.
+        # Match the VNI too, because other software may use the same UDP port with other VNIs.
         Rule("only nodes may send VXLAN to orch's networks", f"{from_stranger} {VNI} @overlay_vnis drop"),
         # On a virtual link, one buffer can hold several datagrams, and a rule sees only the first VNI.
         Rule(
@@ -104,7 +109,8 @@ def _input(family: Family) -> list[Rule]:
         ),
     ]
     if family is IPV4:
-        # Uplinks have route_localnet. IPv6 needs no rule, because the kernel never accepts ::1 from a link.
+        # Uplinks have route_localnet enabled, which would expose 127.0.0.0/8 to tasks. IPv6 needs no rule, because the
+        # kernel never accepts ::1 from a link.
         rules.append(
             Rule(
                 "tasks may not reach the node's loopback services",
@@ -112,7 +118,8 @@ def _input(family: Family) -> list[Rule]:
             )
         )
     else:
-        # A node sends no extension headers, but its tasks can forge them. Fragments are whole by now.
+        # A node sends no extension headers, but its tasks can forge them. Fragments have already been reassembled at
+        # this point, so they do not match.
         rules.append(
             Rule(
                 "label VXLAN behind extension headers, so that routers drop it",
@@ -129,7 +136,8 @@ def _forward(family: Family) -> list[Rule]:
         Rule(
             "once masqueraded, a stranger's VXLAN would pass for this node's", f"{from_stranger} {ip} daddr @peers drop"
         ),
-        # Nodes have other addresses too, and a router may still guard the previous port.
+        # The rule above is not enough, because nodes have other addresses besides those in the set of peers. Nor is the
+        # router's own rule, which may still block the previous VXLAN port.
         Rule("tasks may not send VXLAN to any address", f"{FROM_ROUTERS} {from_stranger} drop"),
         Rule("only this node may reach the targets of routes", f"{_to_route_targets(family)} drop"),
         # This also stops a flow that began while a firewall reload had deleted the table.
@@ -138,12 +146,14 @@ def _forward(family: Family) -> list[Rule]:
             f"{TO_ROUTERS} ct direction original ct status & dnat == 0 drop",
         ),
         Rule("packets without a connection stay out too", f"{TO_ROUTERS} ct state invalid,untracked drop"),
-        # A task that has sent from the number of a port of the node would get a client's connection in this way.
+        # Otherwise a task that has sent from the same port number as a server on the node would receive a client's new
+        # connection as a reply.
         Rule(
             "a new connection may not pass for a reply",
             f"{TO_ROUTERS} ct direction reply {TCP_SYN} reject with tcp reset",
         ),
-        # The translation hides a loopback destination from the kernel's check. The node's own packets do not pass here.
+        # DNAT hides a loopback destination from the kernel's own check. The node's own packets are not affected,
+        # because they do not pass through the forward chain.
         Rule(
             "only this node may reach ports through loopback",
             f"{TO_ROUTERS} ct original {ip} daddr {_LOOPBACK[family]} drop",
@@ -160,17 +170,20 @@ def _forward(family: Family) -> list[Rule]:
 
 
 def _only_own_links() -> list[Rule]:
-    """Returns the end of the forward chain for a host that is not a router."""
+    """Returns the last rules of the host's forward chain, which drop forwarded traffic that is not orch's.
+
+    They are used on a host that must not act as a router for other machines. Bridged frames are still accepted.
+    """
     return [
         Rule("traffic from tasks", f"{FROM_ROUTERS} accept"),
         Rule("traffic to tasks", f"{TO_ROUTERS} accept"),
         Rule("traffic from a playground", f'iifname "{limits.PLAYGROUND_PREFIX}*" accept'),
         Rule("replies to a playground", f'oifname "{limits.PLAYGROUND_PREFIX}*" ct direction reply accept'),
-        # With br_netfilter, frames that stay on one bridge pass this chain too, although nothing routes them.
-        # nftables cannot compare two links, except through a set.
+        # With br_netfilter, frames that stay on one bridge pass this chain too, although nothing routes them. nftables
+        # cannot compare the input link with the output link directly, so a set pairs each bridge with itself.
         Rule("note the bridge for the next rule", 'meta iifkind "bridge" update @bridges { iifname . iifname }'),
         Rule("frames that stay on one bridge", "iifname . oifname @bridges accept"),
-        # deploy/uninstall.sh learns from this unconditional drop that forwarding serves only orch.
+        # deploy/uninstall.sh looks for this unconditional drop to tell whether only orch uses forwarding.
         Rule("this host forwards only for orch: see orchd --forwarding", "drop"),
     ]
 

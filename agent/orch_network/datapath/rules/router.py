@@ -1,4 +1,4 @@
-"""A router's table: load balancing, source addresses, and what tasks may send."""
+"""Generates the nftables table of a network's router: load balancing, SNAT, and the filters on what tasks send."""
 
 from __future__ import annotations
 
@@ -32,21 +32,25 @@ from orch_network.datapath.rules.source_ports import CONFINED_PORTS, port_range
 from orch_network.datapath.uplink import CONFINED_HOST, NODE_HOST, OUTBOUND_HOST, ROUTE_HOST, ROUTER_HOST, Uplink
 from orch_network.kernel.nftables import Chain, Hook
 
-#: Marks replies to external clients. A routing rule sends them to the uplink.
+#: The packet mark for replies to external clients. A routing rule sends these replies to the uplink.
 REPLY_MARK = 1
-#: Marks replies to flows that target the subnet, whose client may be another node.
+#: The packet mark for replies in flows that were addressed to the network's subnet. Their client may be another node
+#: that forwards for the routing mesh.
 MESH_REPLY_MARK = 2
-#: The group of the links to confined tasks.
+#: The interface group of the router's links to confined tasks, whose source ports are restricted (`Task.confined`).
 CONFINED_GROUP = 1
 
-#: RFC 8200, section 4.
+#: The protocol numbers of the IPv6 extension headers (RFC 8200, section 4).
 _IPV6_EXTENSION_HEADERS = {"hop-by-hop": 0, "routing": 43, "fragment": 44, "authentication": 51, "destination": 60}
 _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
 
 
 @dataclass(frozen=True, slots=True)
 class RouterSettings:
-    """All that a router's rules depend on, in one family. `Network` explains the options."""
+    """The settings from which a router's nftables rules are generated, for one address family.
+
+    `protocol.Network` documents the options.
+    """
 
     subnets: Sequence[Subnet]
     gateway: bytes
@@ -60,17 +64,18 @@ class RouterSettings:
 
     @property
     def family(self) -> Family:
-        """The address family."""
+        """The address family of these settings, which is that of the gateway."""
         return family_of(self.gateway)
 
     def on_uplink(self, host: int) -> str:
-        """Formats one of the uplink's addresses."""
+        """Returns, as text, the address with this host number (such as `ROUTER_HOST`) on the router's uplink."""
         return format_address(self.uplink.address(self.family, host))
 
 
 def router_ruleset(router: RouterSettings) -> Ruleset:
-    """Returns a router's table for one family."""
-    # Otherwise the datagram's untranslated conntrack entry would be stored, and keep the sender from the next task.
+    """Returns the chains, rules and sets of a router's nftables table for one address family."""
+    # If the datagram were accepted, the kernel would store an untranslated conntrack entry for it. That entry would
+    # keep the sender from reaching the port's next task.
     closed_port = Rule("a datagram for a port without tasks ends here", "meta l4proto udp reject")
     chains = {
         Chain("answers", "filter", Hook.PREROUTING, MANGLE): _forged_sources(router) + _mark_replies(router),
@@ -112,7 +117,7 @@ def _mark_replies(router: RouterSettings) -> list[Rule]:
 def _balance(router: RouterSettings) -> list[Rule]:
     ip = ip_keyword(router.family)
     return [
-        # Older libraries refuse numgen in a key, so the slot passes through the connection's mark.
+        # Older versions of libnftables refuse numgen in a map key, so the slot is passed through the conntrack mark.
         # Each namespace has its own marks, so the host and tasks never see it.
         Rule("draw a slot for the new connection", f"ct mark set numgen random mod {limits.SLOTS}"),
         Rule(
@@ -120,7 +125,7 @@ def _balance(router: RouterSettings) -> list[Rule]:
             f"{FROM_UPLINK} {ip} daddr {router.on_uplink(ROUTER_HOST)} "
             f"dnat {ip} to meta l4proto . th dport . ct mark map @published",
         ),
-        # The source is checked here too, so that only the node gets in while its own table is missing.
+        # The router checks the source too, so that only the node can connect even while the node's table is missing.
         Rule(
             "lead HAProxy to the targets of routes",
             f"{FROM_UPLINK} {ip} daddr {router.on_uplink(ROUTE_HOST)} {ip} saddr {router.on_uplink(NODE_HOST)} "
@@ -131,9 +136,9 @@ def _balance(router: RouterSettings) -> list[Rule]:
 
 
 def _crafted_packets(router: RouterSettings) -> list[Rule]:
-    """Returns the rules against packets with which raw sockets would get around the other rules.
+    """Returns the router's rules that drop packets crafted with a raw socket to bypass the other firewall rules.
 
-    ``@th,OFFSET,LENGTH`` counts bits from the start of the transport header.
+    In these rules, ``@th,OFFSET,LENGTH`` counts bits from the start of the transport header.
     """
     mac = mac_prefix(router.family)
     has_vxlan_flags = "@th,64,32 0x08000000"
@@ -143,17 +148,19 @@ def _crafted_packets(router: RouterSettings) -> list[Rule]:
             "packets without a connection would skip NAT and the rules below",
             f"{TO_UPLINK} ct state invalid,untracked drop",
         ),
-        # A sender can have the network card write a checksum over any two bytes, such as the port, after the last rule.
-        # It can disguise the protocol, the port or the content, but only one of them.
+        # With checksum offload, a sender can make the network card overwrite any two bytes, such as the port, after the
+        # last rule has run. That can disguise the protocol, the port or the content, but only one of them.
         Rule(
             "VXLAN for a node, with any protocol and port", f"{TO_UPLINK} {has_vxlan_flags} {has_frame_for_node} drop"
         ),
     ]
     if router.family is IPV6:
-        # Rules and connection tracking may disagree on the ports behind these. Fragments are reassembled by now.
+        # Rules and conntrack may disagree about the ports of a packet with extension headers. Fragments have already
+        # been reassembled at this point, so they do not match.
         for name, number in _IPV6_EXTENSION_HEADERS.items():
             rules.append(Rule(f"the {name} header could hide the ports", f"{TO_UPLINK} ip6 nexthdr {number} drop"))
-        # That checksum can also turn the protocol into an extension header. Nodes take VXLAN behind none but this one.
+        # An offloaded checksum can also turn the protocol number into that of an extension header. The fragment header
+        # is the only extension header behind which nodes accept VXLAN.
         like_first_udp_fragment = "@th,0,8 17 @th,16,16 & 0xfff8 == 0"
         rules.append(
             Rule(
@@ -188,7 +195,7 @@ def _egress(router: RouterSettings) -> list[Rule]:
             for address in _METADATA
             if family_of(address) is router.family
         ]
-    # Replies are dropped too, because a task acting as the client could choose this as its source port.
+    # Replies are dropped too, because a task acting as the client could choose the VXLAN port as its source port.
     rules.append(
         Rule(
             "a node would deliver a task's VXLAN into any network",
@@ -199,7 +206,11 @@ def _egress(router: RouterSettings) -> list[Rule]:
 
 
 def _inbound_sources(router: RouterSettings) -> list[Rule]:
-    """Returns the rules for the cases in which a task must not see its client's address."""
+    """Returns the router's SNAT rules for the connections in which a task must not see its client's real address.
+
+    These are hairpin connections, routing mesh connections to tasks on other nodes, and connections from external
+    clients whose address lies in the network's subnet.
+    """
     ip = ip_keyword(router.family)
     pose_as_gateway = f"snat to {format_address(router.gateway)}"
     rules = [
@@ -212,7 +223,8 @@ def _inbound_sources(router: RouterSettings) -> list[Rule]:
         alias = format_address(router.node_alias)
         if router.family is IPV6:
             alias = f"[{alias}]"
-        # With a port of its choice, a client would get what the task sends to that port of this node.
+        # The source port is randomised. A client that could choose it would receive whatever the task sends to that
+        # port of this node.
         pose_as_node = f"snat to {alias}:{port_range(CONFINED_PORTS)} fully-random"
         rules += [
             Rule(
@@ -221,7 +233,7 @@ def _inbound_sources(router: RouterSettings) -> list[Rule]:
             )
             for protocol in PROTOCOL_NUMBERS
         ]
-    # Such a client would also get what the server sends to that task, as replies.
+    # A client with a task's address would also receive, as replies, whatever the server sends to the real task.
     rules += [
         Rule(
             "an external client with an address in the subnet would pass for a task",
@@ -233,9 +245,13 @@ def _inbound_sources(router: RouterSettings) -> list[Rule]:
 
 
 def _outbound_sources(router: RouterSettings) -> list[Rule]:
-    """Returns the rules that keep task addresses inside the router, because the subnets of networks may overlap."""
+    """Returns the SNAT rules that give traffic from tasks one of the router's uplink addresses as its source.
+
+    Task addresses must never leave the router, because the subnets of different networks may overlap.
+    """
     ip = ip_keyword(router.family)
-    # A UDP server may send first from its published port, unless the network's ports have different owners.
+    # UDP leaves from the address that published ports lead to, so that a server can send first from its published port.
+    # An isolated network is the exception, because its ports have different owners.
     udp_host = CONFINED_HOST if router.isolated else ROUTER_HOST
     rules = [
         Rule(
@@ -253,5 +269,8 @@ def _outbound_sources(router: RouterSettings) -> list[Rule]:
 
 
 def _came_by_uplink(router: RouterSettings) -> str:
-    """Matches the flows of published ports and routes. One prefix covers the router's addresses for both."""
+    """Returns an nft match for the flows that entered the router through a published port or from HAProxy.
+
+    The two kinds of flow go to adjacent uplink addresses, so one prefix covers both.
+    """
     return f"ct original {ip_keyword(router.family)} daddr {router.on_uplink(ROUTER_HOST)}/{router.family.bits - 1}"

@@ -1,6 +1,6 @@
-"""The sets and maps that the rules consult, and the encoding of their elements.
+"""Declares the nftables sets and maps that the firewall rules use, and encodes their elements.
 
-Elements go to the kernel as bytes, in which each field takes whole 32-bit words.
+Elements are sent to the kernel as bytes, in which each field is padded to whole 32-bit words.
 """
 
 from __future__ import annotations
@@ -27,15 +27,17 @@ ROUTER_ROUTES = "routes"
 ROUTER_HAIRPIN = "hairpin"
 
 PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
-#: The VNI of a VXLAN packet and the zero byte after it (RFC 7348). Older libraries cannot join it with another field.
+#: The nft expression for the VNI of a VXLAN packet and the zero byte after it (RFC 7348). Older versions of libnftables
+#: cannot concatenate it with another field.
 VNI = "@th,96,32"
-#: nft has no name for this type. With "typeof @th,96,32", version 1.0.2 would save a ruleset that it cannot load.
+#: The type of a set of 32-bit integers, for which nft has no name. With "typeof @th,96,32", version 1.0.2 would save a
+#: ruleset that it cannot load.
 _UINT32 = "typeof tcp sequence"
 _PORT = "inet_proto . inet_service"
 
 
 def node_sets(family: Family) -> list[ElementSet]:
-    """Returns the sets of the node's table."""
+    """Returns the declarations of the sets and maps in the host's nftables table, for one address family."""
     address = address_type(family)
     return [
         ElementSet(NODE_PUBLISHED, f"type {_PORT} : {address}", "the router of each port that is published everywhere"),
@@ -57,7 +59,7 @@ def node_sets(family: Family) -> list[ElementSet]:
 
 
 def router_sets(family: Family) -> list[ElementSet]:
-    """Returns the sets of a router's table."""
+    """Returns the declarations of the sets and maps in a router's nftables table, for one address family."""
     address = address_type(family)
     target = f"{address} . inet_service"
     return [
@@ -69,35 +71,35 @@ def router_sets(family: Family) -> list[ElementSet]:
 
 
 def port_words_of(key: bytes) -> bytes:
-    """Returns the protocol and port with which a key ends, as ``port_words`` encodes them."""
+    """Returns the last eight bytes of an nftables key: the protocol and port, as `port_words` encodes them."""
     return key[-8:]
 
 
 def port_of(key: bytes) -> int:
-    """Returns the number of the port with which a key ends."""
+    """Decodes the port number from an nftables key whose last field is a port."""
     return int.from_bytes(key[-4:-2], "big")
 
 
 def port_words(protocol: str, port: int) -> bytes:
-    """Encodes an ``inet_proto . inet_service`` key."""
+    """Encodes a protocol and a port as the bytes of an nftables key of type ``inet_proto . inet_service``."""
     return bytes((PROTOCOL_NUMBERS[protocol], 0, 0, 0)) + port_word(port)
 
 
 def port_word(port: int) -> bytes:
-    """Encodes a port as a 32-bit word."""
+    """Encodes a port for an nftables element: two bytes in network byte order, padded to a 32-bit word."""
     return port.to_bytes(2, "big") + b"\0\0"
 
 
 def vni_word(vni: int) -> bytes:
-    """Encodes a VNI as a 32-bit word."""
+    """Encodes a VNI for an nftables element as it appears in the VXLAN header: three bytes and a zero byte."""
     return vni.to_bytes(3, "big") + b"\0"
 
 
 def slot_word(slot: int) -> bytes:
-    """Encodes a slot number as a 32-bit word in host byte order, as ``numgen`` does."""
+    """Encodes a load balancer slot for an nftables key: a 32-bit word in host byte order, as ``numgen`` produces."""
     return slot.to_bytes(4, sys.byteorder)
 
 
 def read_slot_word(word: bytes) -> int:
-    """Decodes the result of ``slot_word``."""
+    """Decodes the number of a load balancer slot from a 32-bit word in host byte order. Reverses `slot_word`."""
     return int.from_bytes(word, sys.byteorder)

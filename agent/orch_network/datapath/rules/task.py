@@ -1,4 +1,4 @@
-"""A task's table, which redirects 127.0.0.11:53 to the DNS server's sockets."""
+"""Generates the nftables table of a task's namespace, which redirects 127.0.0.11:53 to the DNS server's sockets."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from orch_network.limits import DNS_ADDRESS
 
 
 def task_ruleset(udp_port: int, tcp_port: int, *, translate: bool = False) -> Ruleset:
-    """Returns the table for a DNS server at these ports.
+    """Returns a task's nftables table, which redirects DNS queries from port 53 to the DNS server's actual ports.
 
-    Ports are rewritten statelessly. NAT would make the kernel track all of the task's connections, which costs 20% of
-    its throughput. If the task enables conntrack itself, it sees port 53 in both directions.
+    By default, ports are rewritten statelessly. NAT would make the kernel track all of the task's connections, which
+    costs 20% of its throughput. If the task enables conntrack itself, it sees port 53 in both directions.
 
-    ``translate`` selects NAT instead.
+    If ``translate`` is set, the table uses DNAT instead.
     """
     questions = []
     answers = []
