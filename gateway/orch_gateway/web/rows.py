@@ -283,7 +283,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "schedule": describe_schedule(service) if is_scheduled(service) else "",
         "cron": describe_cron(service),
         "autoscale": f"{bounds.min_replicas} to {bounds.max_replicas} replicas" if bounds.max_replicas else "",
-        "main_service": sidecar_target(spec.task),
+        "mainService": sidecar_target(spec.task),
         "canRollBack": can_roll_back(service),
         "removing": service.pending_delete,
         "pendingRemoval": service.is_pending_removal,

@@ -24,7 +24,7 @@ def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
         "name": volume.name,
         "node": volume.node_hostname or volume.node_id,
         "state": "unreachable" if is_unreachable else copy_state(volume),
-        "used_by": list(volume.needed_by or volume.used_by),
+        "usedBy": list(volume.needed_by or volume.used_by),
         "backup": volume.last_backup_unix_ms,
         "wantsStandby": bool(volume.standby_ms),
         "standby": {"node": volume.standby_node, "at": volume.standby_unix_ms} if volume.standby_node else None,

@@ -63,7 +63,7 @@ async def starting_node(directory: Path, port: int = 0) -> AsyncIterator[tuple[C
     bootstrap = directory / "bootstrap.pb"
     bootstrap.write_bytes(initial_objects(membership, "one", InitClusterRequest(), trust).SerializeToString())
     options = read_options(
-        [f"--state-dir={directory}", f"--run-dir={directory}", "--manager-metrics-address=", "--ui=off"]
+        [f"--state-dir={directory}", f"--run-dir={directory}", "--manager-metrics-addr=", "--ui=off"]
     )
     async with first_error_group() as group:
         node = ClusterNode(

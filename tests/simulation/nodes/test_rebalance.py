@@ -287,5 +287,5 @@ async def storm(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_rebalancing_under_faults(seed: int) -> None:
-    """Leader kills, node failures, crashes, drains and deploys leave no move stuck, and a last run balances everything."""
+    """Leader kills, node failures, crashes, drains and deploys leave no move stuck, and a final rebalance works."""
     run(storm(seed))

@@ -87,7 +87,7 @@ function Actions({ service }) {
     ["rollback-service", "Roll back", service.canRollBack && !isContainer],
     ["run-job", "Run now", Boolean(service.schedule) && !service.startCommand],
     ["restart", "Restart", !isContainer && !service.schedule],
-    ["scale", "Scale", service.mode === "replicated" && !service.main_service],
+    ["scale", "Scale", service.mode === "replicated" && !service.mainService],
   ];
   return !service.removing && html`<${ActionButtons} name=${service.name} offers=${offers} primary="scale" />`;
 }
@@ -107,7 +107,8 @@ function factsOf(service) {
     mode: service.mode.replace("_", " "),
     schedule: service.cron,
     autoscaling: service.autoscale,
-    "in the pod of": service.main_service && html`<a href=${link("services", service.main_service)}>${service.main_service}</a>`,
+    "in the pod of":
+      service.mainService && html`<a href=${link("services", service.mainService)}>${service.mainService}</a>`,
     "limits per task": resources(service.cpuLimit, service.memoryLimit),
     "reserved per task": resources(service.cpuReserved, service.memoryReserved),
     ports: service.ports.length > 0 && html`<span class="ports"><${PortLinks} service=${service} /></span>`,

@@ -71,7 +71,7 @@ function Copy({ copy, size, isFirst }) {
     <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
     <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">no backup</span>`}</td>
     <td><${Standby} copy=${copy} /></td>
-    <td><${UsedBy} tasks=${copy.used_by} /></td>
+    <td><${UsedBy} tasks=${copy.usedBy} /></td>
     <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
     <td class="end">
       ${copy.canRestore && html`<${ActionButton} action="restore-volume" name=${copy.name} label="Restore" />`}

@@ -26,7 +26,7 @@ services:
 
 
 def test_a_cluster_runs_on_etcd(tmp_path: Path, busybox: str) -> None:
-    """One of two managers continues without the other and without a member of etcd, which holds nothing in clear text."""
+    """One of two managers continues without the other and without a member of etcd, which stores no clear text."""
     playground = Playground(f"etcd-{os.getpid()}", unique_subnet(6), tmp_path, managers=2, datastore="etcd")
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
