@@ -105,7 +105,7 @@ def test_volumes_come_from_the_record_first_and_outlast_their_node(tmp_path: Pat
             pass
         async with pages.call("volumes.sizes") as answers:
             (copy,) = (await anext(answers))["copies"]
-        assert (copy["size"], copy["node"], copy["used_by"]) == (7, "one", ["shop_web.1"])
+        assert (copy["size"], copy["node"], copy["usedBy"]) == (7, "one", ["shop_web.1"])
         pages.agent.volumes.clear()
         assert await states(pages) == [[("shop_data", "current")], [("shop_data", "missing")]]
         await pages.agent.detach()

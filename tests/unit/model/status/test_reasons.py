@@ -46,7 +46,7 @@ def test_the_members_of_a_pod_name_each_other() -> None:
     snapshot = _snapshot(_service("web"), _service("side", "web"))
     assert "beside each task of web" in _steps(snapshot, "side")
     assert "together with side" in _steps(snapshot, "web")
-    assert _web_ui(snapshot)["services"]["side"]["main_service"] == "web"
+    assert _web_ui(snapshot)["services"]["side"]["mainService"] == "web"
     facts = _service_facts(_service("side", "web"), _service("side", "web", 2), by_user=False)
     assert [reason for _, _, reason in facts] == ["from 1 to 2, with its main service web"]
 
